@@ -36,7 +36,7 @@ from .runtime.gpu import without_tf32
 from .runtime.words import plural
 from .scoring.history import Measure, Progress, Result, label, names_digest
 from .scoring.refinement_ablation import Comparison, Refinement, means_of
-from .scoring.report import Report
+from .scoring.report import Report, about_failures
 from .state import HELD_OUT, NoValidation, TrainState, begins_trained
 from .training.replay import Open, reference_set
 from .weights import fit_weights, read_tensors
@@ -212,7 +212,11 @@ class Validation:
             results = {"own": self._score_and_draw()}
             if "reference" in self.sets:
                 results["reference"] = self.score(self.sets["reference"], 0)
-            return results
+        for result in results.values():
+            count = len(result.samples)
+            for line in about_failures("the network", result.failures, count, self.noun):
+                self.log.text(f"{line}; these weights cannot become the best")
+        return results
 
     def _score_and_draw(self) -> Result:
         """The result of the own samples; without pictures, if it fails only with them."""
@@ -544,7 +548,8 @@ def check_outcome(state: TrainState, validation: Validation | NoValidation) -> N
         raise dist.Failure(f"{fault}: {causes}. Check the data with tools/data.py check")
     if isinstance(validation, Validation):
         rows = [row["own"] for row in validation.progress.scores.values()]
-        if rows and not any(math.isfinite(value) for row in rows for value in row.values()):
+        scored = [row for row in rows if row.get("failed") != 1]
+        if rows and not any(math.isfinite(value) for row in scored for value in row.values()):
             raise dist.Failure(f"{_NO_SCORE}. The checkpoints are saved")
 
 

@@ -66,10 +66,14 @@ def refine(
     time = -1
     for time, frame in enumerate(video):
         grey = cv2.cvtColor(as_array(frame), cv2.COLOR_RGB2GRAY)
+        is_finite = np.isfinite(tracks[time]).all(-1)  # a failed prediction stays one
         for image, ids in whole:
+            ids = ids[is_finite[ids]]
+            if not len(ids):
+                continue
             places, kept = find(image, grey, queries[ids, 1:], tracks[time, ids], window, levels)
             tracks[time, ids[kept]] = places[kept]
-        ids = np.flatnonzero(alone)
+        ids = np.flatnonzero(alone & is_finite)
         for first in range(0, len(ids), 256):  # OpenCV counts in float32
             some = ids[first : first + 256]
             now, here = surroundings(grey, tracks[time, some])

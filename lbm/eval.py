@@ -25,10 +25,11 @@ from common.files import storage
 from common.files.results import check_results
 from common.runtime import watch
 from common.runtime.bars import progress_bar
+from common.runtime.errors import NOT_FINITE
 from common.runtime.words import plural
 from common.scoring.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
 from common.scoring.history import Measure, Result
-from common.scoring.report import metric_table
+from common.scoring.report import about_failures, metric_table
 from common.sets import verdict
 from common.sets.overlap import warn_if_trained
 from common.zoo.messages import NAMES, tell_weights
@@ -63,6 +64,7 @@ def tracker(
 ) -> Tracker:
     """A function (video (T, H, W, 3) uint8, queries (N, 3) as (t, x, y)) -> tracks (T, N, 2),
     visible (T, N). chunk: track at most so many points at a time. refined: by `baselines.refine`.
+    Where the network has failed, a point is visible at NaN, which `video_metrics` counts as wrong.
     """
 
     def track(video: np.ndarray, queries: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
@@ -73,6 +75,10 @@ def tracker(
             found = [model.inference(frames, part, spatial_penalty) for part in parts]
         tracks = torch.cat([out["points"][0] for out in found], 1).cpu().numpy()
         visible = torch.cat([out["visible"][0] for out in found], 1).cpu().numpy()
+        doubt = torch.cat([out["uncertainty"][0] for out in found], 1).float().cpu().numpy()
+        failed = ~(np.isfinite(tracks).all(-1) & np.isfinite(doubt))
+        tracks[failed] = np.nan
+        visible = visible | failed
         return baselines.refine(video, queries, tracks) if refined else tracks, visible
 
     return track
@@ -164,6 +170,10 @@ def score(
         row |= {key: 100 * result[key] for key in REPORTED}
         if unknown := int((~sample["known"]).sum()):
             row["unknown"] = 100 * unknown / sample["known"].size
+        counts = np.arange(len(points))[:, None] > sample["queries"][:, 0]
+        counts |= query_mode == "strided"
+        if not np.isfinite(points[counts & (visible | sample["visible"])]).all():
+            row["failed"] = NOT_FINITE
         rows.append(row | {"error": result["error"]})
     rows = [row for part in dist.gather(rows) for row in part]
     total = dist.all_sum({"frames": frames, "seconds": seconds})
@@ -195,11 +205,9 @@ def table(results: dict[str, dict]) -> str:
 def _about_left_out(result: dict) -> list[str]:
     """Lines about the scores and labels that the result of a method lacks."""
     lines = []
-    if undefined := [name for name in AVERAGED if math.isnan(result[name])]:
-        why = "no point is visible after its query"
-        if any(math.isfinite(row["delta_avg"]) for row in result["per_video"]):
-            why = "the tracks are not finite: check the weights, or try --amp off"
-        lines.append(f"not available: {', '.join(undefined)} ({why})")
+    if result["skipped"] == result["videos"]:
+        undefined = [name for name in AVERAGED if math.isnan(result[name])]
+        lines.append(f"not available: {', '.join(undefined)} (no point is visible after its query)")
     if share := np.mean([row.get("unknown", 0) for row in result["per_video"]]):
         lines.append(f"{share:.3g} % of the labels are ignored: their visibility is unknown")
     return lines
@@ -255,7 +263,7 @@ def main() -> None:
         trackers["points never move"] = baselines.still
         trackers["Lucas-Kanade (OpenCV)"] = baselines.lucas_kanade
     trackers[Path(args.checkpoint).stem] = track
-    results = {}
+    results, failures, rows = {}, [], []
     given = args.data, args.dataset, args.query_mode, args.limit
     for name, method in trackers.items():
         result = score(method, *given, bar=dist.is_main(), channels=model.in_channels)
@@ -266,14 +274,16 @@ def main() -> None:
             remedy = "label each point in at least two frames"
             raise ValueError(f"{args.data}: nothing could be evaluated: {fault}: {remedy}")
         about = {"refined": method is track and refined}
-        rows = [row | about for row in result.samples.values()]
-        results[name] = mine = result.means | about | {"per_video": rows}
+        per_video = [row | about for row in result.samples.values()]
+        results[name] = mine = result.means | about | {"per_video": per_video}
+        rows += [row | {"method": name} for row in per_video]
+        failures += about_failures(name, result.failures, len(per_video), "video")
     compared = benchmark.result({"this run": mine}, mine["videos"]) if benchmark else None
     if dist.is_main():
         print(table(results))
         counts = f"{plural(mine['videos'], 'video')} ({mine['skipped']} with no point to evaluate)"
         print(f"{counts}, {mine['fps']:.1f} frames/s")
-        for line in _about_left_out(mine):
+        for line in [*failures, *_about_left_out(mine)]:
             print(line)
         if refined:
             print(f"{name} is refined with OpenCV (disable: --no-refine)")

@@ -14,6 +14,7 @@ unreadable frames.
 import sys
 from argparse import Namespace
 from contextlib import suppress
+from collections.abc import Iterator
 from functools import partial
 from importlib.util import spec_from_file_location
 from pathlib import Path
@@ -34,6 +35,7 @@ from common.files.outputs import add_overwrite, naming_earlier
 from common.files.tables import read_table
 from common.inference import digest_of, interruptible, progress, tell_unused, unused_amp
 from common.options import settings
+from common.runtime.errors import NotFinite
 from common.runtime.io_threads import ahead
 from common.runtime.memory import free_memory, is_exhausted
 from common.runtime.words import plural
@@ -211,10 +213,20 @@ def _predict(
 ) -> None:
     """Track the queries into `found`, refine them, and track them backwards, as asked for."""
     autocast = torch.autocast(model.device.type, dtype, enabled=dtype is not None)
+
+    def check(tracks: np.ndarray, points: np.ndarray) -> None:
+        started = np.arange(len(tracks))[:, None] >= points[:, 0]
+        if (started & np.isnan(tracks[..., 0])).any():
+            raise NotFinite(args.video)
+
+    def checked_frames() -> Iterator[tuple]:
+        images = progress(ahead(video), "track", video.length, "frame")
+        yield from track_frames(model, images, queries, args.spatial_penalty, found)
+        check(found.result()["tracks"], queries)
+
     if not (args.refine or args.backward or args.no_video):  # no later pass changes the tracks
         with autocast:
-            images = progress(ahead(video), "track", video.length, "frame")
-            results.draw_tracked(track_frames(model, images, queries, args.spatial_penalty, found))
+            results.draw_tracked(checked_frames())
         return
 
     def follow(frames: Video | Backwards, points: np.ndarray, into: Tracks | None = None) -> dict:
@@ -222,6 +234,7 @@ def _predict(
         with autocast:
             images = progress(ahead(frames), "track", frames.length, "frame")
             result = track(model, images, points, args.spatial_penalty, into)
+        check(result["tracks"], points)
         if args.refine:
             images = progress(ahead(frames), "refine", frames.length, "frame")
             baselines.refine(images, points, result["tracks"], in_place=True)

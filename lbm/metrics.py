@@ -35,7 +35,8 @@ def video_metrics(
 
     Returns shares, NaN where undefined: `aj`, `delta_avg`, `oa` and for each threshold d `delta_d`,
     of the visible points within d pixels, and `jaccard_d`; `error`, their median distance from the
-    ground truth in pixels; and `points`, their number.
+    ground truth in pixels; and `points`, their number. A point that is predicted visible at a
+    position that is not finite is wrong in all of them.
     """
     if query_mode not in ("first", "strided"):
         raise ValueError(f"query_mode is '{query_mode}', it must be 'first' or 'strided'")
@@ -46,7 +47,9 @@ def video_metrics(
     truth = scored & true_visible
 
     squared = np.square(tracks - true_tracks).sum(axis=-1)  # (T, N)
-    result = {"oa": ratio(scored & (visible == true_visible), scored), "points": float(truth.sum())}
+    failed = visible & ~np.isfinite(tracks).all(axis=-1)
+    result = {"oa": ratio(scored & (visible == true_visible) & ~failed, scored)}
+    result["points"] = float(truth.sum())
     result["error"] = float(np.median(np.sqrt(squared[truth]))) if truth.any() else math.nan
     for d in THRESHOLDS:
         within = squared < d * d
@@ -65,11 +68,11 @@ def summary(videos: list | dict | None = None, *, sums: dict | None = None) -> d
     """
     if videos is None or isinstance(videos, dict):
         return summary_of_sums(videos or sums)
-    seen = [video for video in videos if math.isfinite(video["error"])]
+    seen = [video for video in videos if math.isfinite(video["delta_avg"])]
     means = {}
     for name in AVERAGED:
         values = [video[name] for video in (videos if name == "oa" else seen)]
-        values = [value for value in values if math.isfinite(value)]
+        values = [value for value in values if name == "error" or math.isfinite(value)]
         means[name] = sum(values) / len(values) if values else math.nan
     return means | {"videos": len(videos), "skipped": len(videos) - len(seen)}
 

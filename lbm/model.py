@@ -290,7 +290,8 @@ class LBM(nn.Module):
         return {
             "points": rescale(out["cell"] + out["offset"], self.input_size, size),
             "visible": out["visibility"].sigmoid() > self.transformer.visibility_threshold,
-            "uncertainty": out["uncertainty"].sigmoid(),
+            # A visibility that is not finite shows here, as it cannot in a bool
+            "uncertainty": out["uncertainty"].sigmoid() + 0 * out["visibility"],
         }
 
     def with_memory_size(self, memory_size: int) -> "LBM":
@@ -353,6 +354,7 @@ class Tracks:
         start, stop = self.count, self.count + self.waiting
         block = self.block[: self.waiting].cpu().numpy()
         block[np.arange(start, stop)[:, None] < self.born] = np.nan
+        block[~np.isfinite(block).all(-1)] = np.nan  # so a failed point is not visible either
         new = block[..., :2], block[..., 2] > 0, block[..., 3]
         for (name, values), part in zip(self.arrays.items(), new, strict=True):
             if stop > len(values):

@@ -47,11 +47,12 @@ from common.images import write_image
 from common.log import Logger
 from common.runtime import shell, watch
 from common.runtime.bars import progress_bar
-from common.runtime.errors import caught
+from common.runtime.errors import NOT_FINITE, caught
 from common.runtime.words import plural
 from common.scoring.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
+from common.scoring.depth_edges import away_from_edges
 from common.scoring.history import Measure, Result, mean_over_sets
-from common.scoring.report import heading
+from common.scoring.report import about_failures, heading
 from common.sets.opened import Opened, RunData
 from common.sets.overlap import warn_if_trained
 from common.sets.sample_files import SampleFiles
@@ -62,7 +63,7 @@ from common.validation import chosen
 from common.zoo.messages import NAMES, tell_weights
 from common.zoo.pretrained import included
 
-from .augment import draw_view, evaluation_sample
+from .augment import disparity_edges, draw_view, evaluation_sample
 from .baselines import constant_plane, load_baseline, ramp
 from .draw import held_out_row
 from .formats.agreement import check_set
@@ -118,11 +119,14 @@ MEASURES = (
 )
 
 
-def open_set(entry: dict, way_out: str = "", published: bool = True) -> dict:
+def open_set(
+    entry: dict, way_out: str = "", published: bool = True, without_edges: bool = False
+) -> dict:
     """An evaluation set with all KEYS, and "images", [(number, name)]. way_out: how to score it
     anyway, for the ValueError if its depth is proven wrong; "": do not check. The published
     benchmarks, which are known by their names, are not checked, and always get the `published`
     views and measures: see `read_sample` and `compute_metrics`.
+    without_edges: see `_without_edges`.
     """
     for key in entry:
         if key not in (*KEYS, *WITHOUT_MEANING):
@@ -141,6 +145,7 @@ def open_set(entry: dict, way_out: str = "", published: bool = True) -> dict:
     if way_out and not is_benchmark:
         warn = partial(print, f"{entry['name']}:") if dist.is_main() else None
         check_set(instances, names, entry["depth"], entry["depth_unit"], way_out, warn)
+    entry["without_edges"] = without_edges and not is_benchmark
     return entry | {"images": list(enumerate(names)), "published": published or is_benchmark}
 
 
@@ -165,9 +170,11 @@ def reference_set(cfg, log: Logger) -> list[dict]:
     return replay.reference_set(cfg, log, *reference_source()) or []
 
 
-def open_held_out(cfg, check: bool, published: bool = True) -> list[dict]:
+def open_held_out(
+    cfg, check: bool, published: bool = True, without_edges: bool = False
+) -> list[dict]:
     """The sets of `val.datasets`; a null path means the first training set, with its unit.
-    published: see `open_set`; runs that began before 0.12 keep those views and measures.
+    published, without_edges: see `open_set`; a resumed run keeps those that it began with.
     """
     sets = []
     for entry in cfg.val.datasets or []:
@@ -175,7 +182,7 @@ def open_held_out(cfg, check: bool, published: bool = True) -> list[dict]:
             trained = cfg.data.datasets[0]
             entry = {"depth_unit": trained.get("depth_unit")} | entry | {"path": trained["path"]}
         way_out = "pass --data.check false to evaluate it anyway" if check else ""
-        sets.append(open_set(entry, way_out, published))
+        sets.append(open_set(entry, way_out, published, without_edges))
     if len({entry["name"] for entry in sets}) < len(sets):
         raise ValueError("val.datasets: duplicate names: give each entry a unique `name`")
     return sets
@@ -272,11 +279,28 @@ def read_sample(entry: dict, image: str, rng: np.random.Generator | None = None)
         sample = evaluation_sample(instance, *size, **options, rng=rng)
     if not rng:
         sample["unscored"] = _unscored(instance["depth"], covered, entry["drop_max_depth"])
+    if entry.get("without_edges"):
+        sample |= _without_edges(sample, is_resized=bool(rng) or size != (width, height))
     for name, value in sample.items():
         if isinstance(value, np.ndarray) and name != "image":
             sample[name] = torch.from_numpy(value)
     sample["published"] = published
     return sample | {key: entry[key] for key in ("has_sharp_boundary", "negative_depth_passes")}
+
+
+def _without_edges(sample: dict, is_resized: bool) -> dict:
+    """The masks of a sample that leave out what even an exact prediction gets wrong: normals near
+    depth edges, where the reference averages two surfaces, and after resizing the depth there too.
+    """
+    known = sample["depth_mask"]
+    edges = disparity_edges(sample["depth"], known, tolerance=0.03)
+    smooth = known & (cv2.dilate(edges.astype(np.uint8), np.ones((9, 9), np.uint8)) == 0)
+    masks = {"normal_mask": smooth if smooth.any() else known}
+    if not is_resized:
+        return masks
+    kept = away_from_edges(sample["depth"] * known)
+    unscored = 1 - (1 - sample.get("unscored", 0.0)) * float(kept.sum() / known.sum())
+    return masks | {"depth_mask": kept, "boundary_mask": known, "unscored": unscored}
 
 
 def _view_in_image(K: np.ndarray, aspect: float) -> tuple[np.ndarray, float]:
@@ -332,8 +356,8 @@ def score(
 ) -> list[dict]:
     """Rows {"set", "image", "method", "seconds", "metric.kind": value, ...}, or with "left_out",
     why, for images without readable depth. "undefined" names the scores that an image does not
-    allow, and "unscored" is its share of `read_sample`. The ranks share the images, and each gets
-    all rows.
+    allow, "unscored" is its share of `read_sample`, and "failed" the cause of a failed prediction.
+    The ranks share the images, and each gets all rows.
 
     crop_seed: score random crops. write(row, sample, {method: prediction}): called for each image.
     """
@@ -361,12 +385,7 @@ def score(
             start = time.perf_counter()
             pred = method(sample["image"], sample["intrinsics"] if oracle else None, **inputs)
             row = about | {"method": name, "seconds": time.perf_counter() - start}
-            scores = {}
-            for metric, kinds in compute_metrics(data.to_device(pred, device), gt).items():
-                scores |= {f"{metric}.{kind}": value for kind, value in kinds.items()}
-            row |= {key: value for key, value in scores.items() if not math.isnan(value)}
-            if undefined := [key for key in scores if key not in row]:
-                row["undefined"] = " ".join(undefined)
+            row |= _scores_of(data.to_device(pred, device), gt)
             if sample.get("unscored"):
                 row["unscored"] = sample["unscored"]
             rows.append(row)
@@ -374,6 +393,30 @@ def score(
         if write:
             write(about, sample, predictions)
     return [row for part in dist.gather(rows) for row in part]
+
+
+def _scores_of(pred: dict[str, Tensor], gt: dict) -> dict:
+    """The scores in a row of `score`. A prediction that is not finite at a label has "failed": as
+    that spoils its alignment, all of the image is a miss.
+    """
+    maps = [key for key in pred if key.startswith(("depth_", "points_", "disparity_"))]
+    values = [pred[key][gt["depth_mask"]] for key in (*maps, "normal") if key in pred]
+    values += [pred["intrinsics"]] if "intrinsics" in pred else []
+    has_failed = not all(value.isfinite().all() for value in values)
+    if has_failed:  # any finite values show which scores the ground truth allows
+        pred = {key: value.nan_to_num(1.0, 1.0, 1.0) for key, value in pred.items()}
+    scores, undefined = {}, []
+    for metric, kinds in compute_metrics(pred, gt).items():
+        for kind, value in kinds.items():
+            if metric in _UNDEFINED and math.isnan(value):
+                undefined.append(f"{metric}.{kind}")
+            elif has_failed:
+                scores[f"{metric}.{kind}"] = 0.0 if kind.endswith(("delta1", "f1")) else math.nan
+            else:
+                scores[f"{metric}.{kind}"] = value
+    if not all(map(math.isfinite, scores.values())):
+        scores["failed"] = NOT_FINITE
+    return scores | ({"undefined": " ".join(undefined)} if undefined else {})
 
 
 def validate(method: Method, sets: list[dict], cfg, device: torch.device, drawn: int = 0) -> Result:
@@ -504,10 +547,11 @@ def _about_left_out(rows: list[dict]) -> list[str]:
     counts = Counter(name for row in rows for name in row.get("undefined", "").split())
     lines = []
     for name, count in counts.items():
-        why = _UNDEFINED.get(name.partition(".")[0], "the prediction is not finite")
+        why = _UNDEFINED[name.partition(".")[0]]
         lines.append(f"{name} is not available for {count} of {len(rows)} images: {why}")
     if share := np.mean([row.get("unscored", 0) for row in rows]):
-        why = "outside the evaluated crop, or beyond drop_max_depth times the nearest depth"
+        why = "outside the evaluated crop, beyond drop_max_depth times the nearest depth, or at a"
+        why += " depth edge of a resized image"
         lines.append(f"{100 * share:.3g} % of the labels are ignored: {why}")
     return lines
 
@@ -633,7 +677,7 @@ def main() -> None:
             named = config.read(args.config, lambda key: f"val.datasets.{key}")
             entries = [{"name": name} | entry for name, entry in named.items()]
         way_out = "" if args.no_check else "--no_check skips this check"
-        sets = [open_set(entry, way_out, published=False) for entry in entries]
+        sets = [open_set(entry, way_out, published=False, without_edges=True) for entry in entries]
         if is_class(args.data) and args.split != KEYS["split"] and dist.is_main():
             print("--split has no effect: all items of a data set class are evaluated")
 
@@ -646,9 +690,10 @@ def main() -> None:
     if args.baselines:
         methods["constant plane"] = constant_plane
         methods["ramp by row"] = ramp
-    if args.baseline:
-        methods[Path(args.baseline).stem] = load_baseline(args.baseline)
     method = Path(args.checkpoint).stem
+    if args.baseline:
+        file = Path(args.baseline)
+        methods[file.name if file.stem == method else file.stem] = load_baseline(args.baseline)
     files = _image_outputs(args, sets, [*methods, method])
     for outputs, item in chain(*files.values()):
         outputs.check([item])
@@ -683,10 +728,8 @@ def main() -> None:
                 bar.update(len(images[: first + part : world]) - bar.n)  # those left out
                 save(args, sets, rows)
     scored = [row for row in rows if row["method"] == method and "left_out" not in row]
-    if not any(name.endswith(".rel") for name in means(scored)):
-        fault = "no image has readable depth"
-        if scored:
-            fault = "the predictions are not finite: check the weights, or try --amp off"
+    if all("failed" in row for row in scored):
+        fault = NOT_FINITE if scored else "no image has readable depth"
         raise ValueError(f"{args.data or args.config}: nothing could be evaluated: {fault}")
     compared = None
     if benchmark:
@@ -699,6 +742,11 @@ def main() -> None:
             print(f"\n{name}\n{table(result)}")
         left_out = {row["image"] for row in rows if "left_out" in row}
         print(f"\nskipped {plural(len(left_out), 'image')}: no depth, or unreadable")
+        for name in methods:
+            own = [row for row in rows if row["method"] == name and "failed" in row]
+            failed = {f"{row['set']}/{row['image']}": row["failed"] for row in own}
+            for line in about_failures(name, failed, len(scored), "image"):
+                print(line)
         for line in _about_left_out(scored):
             print(line)
         for path in args.out:

@@ -21,7 +21,7 @@ import math
 import shutil
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from importlib.util import spec_from_file_location
@@ -48,6 +48,7 @@ from common.files.ply import masked
 from common.files.video import VideoReader, is_video
 from common.inference import about_unfinished, digest_of, interruptible, job_of, progress
 from common.inference import remaining, tell_unused, unused_amp
+from common.runtime.errors import NotFinite
 from common.runtime.io_threads import in_threads
 from common.runtime.memory import free_memory
 from common.runtime.words import plural
@@ -92,12 +93,17 @@ class _Work:
     resized: str = ""  # words about that
     is_shown: bool = False  # in TensorBoard
 
-    def noting(self, num_tokens: int | None = None):
+    @contextmanager
+    def noting(self, num_tokens: int | None = None) -> Iterator[None]:
         """num_tokens: the option's value, for a step that runs the network."""
         remedy = f"lower --resize for {self.path}, for example to 1000"
         if num_tokens:
             remedy = f"lower --num_tokens from {num_tokens}, or else {remedy}"
-        return noting(self.faults, remedy=remedy)
+        with noting(self.faults, remedy=remedy):
+            try:
+                yield
+            except NotFinite:
+                raise NotFinite(self.path) from None
 
 
 @dist.command
@@ -289,7 +295,17 @@ def _open_model(
         tell_tokens(model, args.num_tokens, args.resolution_level)
     if all(work.is_video for work in inputs) and getattr(model, "normal_head", None):
         model.normal_head = None  # a video's results have no normals
+    model.register_forward_hook(_refuse_not_finite)
     return model
+
+
+def _refuse_not_finite(model: MoGe, _: tuple, out: dict[str, torch.Tensor]) -> None:
+    """Check the network's output before `infer` masks what is not finite as unknown."""
+    valid = out["mask"] > model.mask_threshold if "mask" in out else ...
+    values = [out[name][valid] for name in ("points", "normal") if name in out]
+    values += [out[name] for name in ("mask", "metric_scale") if name in out]
+    if not all(value.isfinite().all() for value in values):
+        raise NotFinite()
 
 
 def _unused_options(args: argparse.Namespace, model: MoGe) -> dict[str, str]:
@@ -392,9 +408,12 @@ def _run_video(args: argparse.Namespace, infer: partial, most: float, work: _Wor
     results, item = work.outputs[-1]
     resize = partial(shrink, longest=args.resize, most=most)
     has_frames = any(folder.glob(FRAMES)) or (folder / _UNFINISHED).exists()
+    # Frames that fail are left out, unless that would replace a finished result
+    failed = None if (folder / "times.npy").exists() and not args.overwrite else []
     with work.noting(args.num_tokens), results.staging(item) as stage:
         new = stage / work.name
         write = partial(write_video, new, work.path, infer, resize, args.fov_x, args.maps)
+        write = partial(write, failed=failed)
         if not args.maps:
             text = write(bool(results.progress(work.frames)), depth_folder=folder / "depth")
             results.remove(work.frames)
@@ -404,6 +423,9 @@ def _run_video(args: argparse.Namespace, infer: partial, most: float, work: _Wor
             text = _replace_frames(results, work, write)
         work.lines += keep_other_fov(folder, new, is_video=True)
         work.lines.append(f"{folder}: {text}")
+    if failed:
+        frames = f"no depth for {plural(len(failed), 'frame')}, first {failed[0]}"
+        work.faults.append(str(NotFinite(f"{work.path}: {frames}")))
     return work
 
 

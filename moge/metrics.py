@@ -32,6 +32,7 @@ def compute_metrics(pred: dict[str, Tensor], gt: dict) -> dict[str, dict[str, fl
     "segmentation" (H, W) with "labels", {name: id}. With "negative_depth_passes", depth that the
     alignment makes negative counts for delta1, as in the official max(d / g, g / d) < 1.25. With
     "published" False, edges are scored only where there are any: see `boundary_f1`.
+    "normal_mask" and "boundary_mask" (H, W) bool, if given, select the pixels for those two scores.
     """
     mask = gt["depth_mask"]
     found, index = masked_nearest_resize(mask, (64, 64))
@@ -58,7 +59,8 @@ def compute_metrics(pred: dict[str, Tensor], gt: dict) -> dict[str, dict[str, fl
     sharp = next((depth for name, depth in depths.items() if name != "depth_metric"), None)
     if gt["has_sharp_boundary"] and sharp is not None:
         published = gt.get("published", True)
-        f1 = lambda radius: boundary_f1(sharp, gt["depth"], mask, radius, published)
+        known = gt.get("boundary_mask", mask)
+        f1 = lambda radius: boundary_f1(sharp, gt["depth"], known, radius, published)
         metrics["boundary"] = {f"radius{radius}_f1": f1(radius) for radius in (1, 2, 3)}
     return metrics
 
@@ -125,7 +127,7 @@ def normal_errors(normal: Tensor, gt: dict) -> dict[str, float]:
     points = points / (100 * points[..., 2].nanmedian()).clamp(max=1)
     cells = (max(1, points.shape[0] // 4), max(1, points.shape[1] // 4))
     truth = smooth_normals(points[None], cells)[0]
-    known = truth.norm(dim=-1) > 0.5
+    known = (truth.norm(dim=-1) > 0.5) & gt.get("normal_mask", True)
     cosine = torch.cosine_similarity(normal[known], truth[known], dim=-1)
     return {"mae": cosine.clamp(-1, 1).acos().rad2deg().mean().item()}
 

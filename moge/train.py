@@ -226,7 +226,8 @@ def _open_run_data(cfg, run: Run) -> RunData:
     check_table(cfg.loss, dataset.label_types)
     for source in dataset.sources if check_data else []:
         run.log.text(source.check())
-    held_out = open_held_out(cfg, check_data, old_runs.keeps_published_views(run))
+    published = old_runs.keeps_published_views(run)
+    held_out = open_held_out(cfg, check_data, published, not old_runs.scores_depth_edges(run))
     sets = with_held_out(training_data(dataset, cfg), held_out)
     sets.describe(run.log)
     sets.track_training(run)

@@ -39,11 +39,11 @@ from common.files.results import check_results
 from common.images import write_image
 from common.runtime import watch
 from common.runtime.bars import progress_bar
-from common.runtime.errors import caught
+from common.runtime.errors import NOT_FINITE, NotFinite, caught
 from common.runtime.words import plural
 from common.scoring.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
 from common.scoring.history import Measure, Result, standard_error
-from common.scoring.report import heading
+from common.scoring.report import about_failures, heading
 from common.sets.overlap import warn_if_trained
 from common.sets.user_set import is_class
 from common.state import TrainState
@@ -69,7 +69,7 @@ NORMAL_METRICS = {"normal_deg": "mean", "normal_median": "median", "within_11.25
 NORMAL_METRICS |= {"within_22.5": "within_22.5", "within_30": "within_30.0"}
 # Overlaps on which the ground truth itself falls short, see `_overlaps`: kept in files and logs
 _FORMER = ("iou_normal", "iou_color", "agreement")
-_NOT_FINITE = "the samples are not finite: check the weights, or try --amp off"
+_WITH_MISSES = ("within_", "iou_", "overlap_", "agreement")  # a failed prediction scores 0 in these
 _FRAMED = 16  # objects whose framing is compared with that of infer.py
 # The rows of a run's final table, which lead that of eval.py
 MEASURES = (
@@ -123,7 +123,10 @@ def evaluate(
         seen = dataset.views.index(dataset.condition_view)
         for n, i in enumerate(batch["index"].tolist()):
             is_normal = batch["is_normal"][n].tolist()
-            figures = score_object(images[n], truth[n], masks[n], is_normal, seen, lpips)
+            finite = images[n].nan_to_num(0.0, 0.0, 0.0)
+            figures = score_object(finite, truth[n], masks[n], is_normal, seen, lpips)
+            if not images[n].isfinite().all():
+                figures = _as_failure(figures)
             rows.append({"index": i, "object": dataset.names[i], **figures})
             if i in shown:
                 condition = batch["condition"][n] / 2 + 0.5
@@ -132,6 +135,13 @@ def evaluate(
     names = [row["object"] for row in rows if "picture" in row]
     pictures = [row.pop("picture") for row in rows if "picture" in row]
     return {**summary(rows), "objects": rows, "pictures": pictures, "drawn": names}
+
+
+def _as_failure(figures: dict[str, float]) -> dict:
+    """The same scores for a failed prediction. Those of the ground truth alone stay."""
+    failed = {name: 0.0 if name.startswith(_WITH_MISSES) else math.nan for name in figures}
+    kept = {name: figures[name] for name in ("empty_masks", "unjudged") if name in figures}
+    return failed | kept | {"failed": NOT_FINITE}
 
 
 def validate(
@@ -274,7 +284,7 @@ def summary(rows: list[dict]) -> dict[str, dict[str, float]]:
     """Every metric's mean over the objects, and its standard error over their meshes."""
     mean, error = {}, {}
     for name in dict.fromkeys(chain(*rows)):
-        if name not in ("index", "object"):
+        if name not in ("index", "object", "failed"):
             values = _with_meshes(rows, name)
             mean[name] = float(np.mean([value for _, value in values]))
             error[name] = standard_error(values) if len(dict(values)) > 1 else 0.0
@@ -317,8 +327,6 @@ def _about_left_out(result: dict, tried: int) -> list[str]:
         sampled = [row for row in rows if f"iou_{domain}" in row]
         if lacking := sum(f"overlap_{domain}" not in row for row in sampled):
             lines.append(f"overlap_{domain} is undefined for {plural(lacking, 'all-white object')}")
-    if wrong := [name for name, value in result["mean"].items() if not math.isfinite(value)]:
-        lines.append(f"not available: {', '.join(wrong)} ({_NOT_FINITE})")
     return lines
 
 
@@ -424,15 +432,17 @@ def main() -> None:
     if args.pictures:
         outputs.check(drawings.values())
 
-    results = {}
+    results, failures = {}, []
     for name, generate in runs.items():
         options = (args.seed, args.batch, args.limit, args.pictures)
         results[name] = evaluate(generate, dataset, device, *options, bar=name, lpips=lpips)
         if not results[name]["objects"]:
             raise ValueError(f"{args.data}: no object could be read")
-        means = results[name]["mean"]
-        if not any(math.isfinite(means.get(key, math.nan)) for key in ("psnr", "normal_deg")):
-            raise ValueError(f"{args.checkpoint}: nothing could be evaluated: {_NOT_FINITE}")
+        rows = results[name]["objects"]
+        failed = {row["object"]: row["failed"] for row in rows if "failed" in row}
+        if all("failed" in row for row in rows):
+            raise NotFinite(f"{args.checkpoint}: nothing could be evaluated")
+        failures += about_failures(name, failed, len(rows), "object")
         pictures = results[name].pop("pictures")
         del results[name]["drawn"]
         if pictures and dist.is_main():
@@ -449,7 +459,7 @@ def main() -> None:
         scored = count_objects(row["object"] for row in results[name]["objects"])
         views = f"{plural(unet.num_views, 'view')} of {size} x {size}"
         print(f"{scored}, {views}, {plural(steps, 'step')}")
-        lines = _about_left_out(results[name], len(names[: args.limit]))
+        lines = failures + _about_left_out(results[name], len(names[: args.limit]))
         if not benchmark:
             lines.append(_about_framing(dataset, unet.inference_settings, min(objects, _FRAMED)))
         for line in filter(None, lines):

@@ -31,6 +31,7 @@ from common.files.faults import in_one_line, noting
 from common.files.outputs import Item, Outputs, add_overwrite, unstaged
 from common.images import write_image
 from common.inference import about_unfinished, digest_of, interruptible, progress
+from common.runtime.errors import NOT_FINITE
 from common.runtime.words import plural
 from common.sets.batches import stack, to_device
 from common.zoo import hub
@@ -85,7 +86,10 @@ def main() -> None:
         for name, seed, condition, images in progress(predicted, "infer", len(files), "image"):
             origin = f"{seed} {digest_of(args, [weights, files[name]], ignored)}"
             item = item_of(outputs.folder, name, args.mesh, origin)
-            _write(args, outputs, item, condition, images, without_mesh)
+            if images.isfinite().all():
+                _write(args, outputs, item, condition, images, without_mesh)
+            else:
+                failed.append(outputs.with_earlier(item, f"{files[name]}: {NOT_FINITE}"))
 
     if len(failed) == len(files):
         raise ValueError(failed[0])

@@ -259,7 +259,8 @@ class Frozen(nn.Module):
     def decode(self, latents: Tensor) -> Tensor:
         """Latents (B, D, V, C, h, w) -> images (B, D, V, 3, H, W) in [0, 1]."""
         images = self.vae.decode(latents.flatten(0, 2)) / 2 + 0.5
-        return images.clamp(0, 1).unflatten(0, latents.shape[:3])
+        images = images.clamp(0, 1) + 0 * images  # an overflow becomes NaN, not white or black
+        return images.unflatten(0, latents.shape[:3])
 
 
 @torch.no_grad()

@@ -12,14 +12,18 @@ points      same frames: accuracy, completeness and normal consistency after Sim
 depth       same frames: depth errors after one alignment per sequence
 metres      same frames, Pi3X only: depth and trajectory errors without scale alignment
 table       for a run's weights and held-out sequences: the metrics of its validation
+
+Except with --benchmark, points and depth are not scored at the ground truth's depth edges, and
+predicted depth is limited to twice the farthest label.
 """
 
 import math
 import sys
 from argparse import ArgumentParser, BooleanOptionalAction, Namespace
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from copy import copy
+from functools import partial
 from importlib.util import spec_from_file_location
 from pathlib import Path
 
@@ -46,12 +50,13 @@ from common.images import write_image
 from common.inference import tell_unused
 from common.runtime import watch
 from common.runtime.bars import phase, progress_bar
-from common.runtime.errors import caught
+from common.runtime.errors import NOT_FINITE, NotFinite, caught
 from common.runtime.gpu import DEVICES
 from common.runtime.words import plural
 from common.scoring.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
+from common.scoring.depth_edges import away_from_edges
 from common.scoring.history import Measure, Result
-from common.scoring.report import metric_table
+from common.scoring.report import about_failures, metric_table
 from common.sets.overlap import warn_if_trained
 from common.sets.user_set import is_class
 from common.state import TrainState
@@ -68,7 +73,7 @@ from .formats.public import CO3D
 from .formats.user_class import LostPose
 from .inference import settings
 from .inference.camera_model import against_truth
-from .inference.network import predict, predict_scene
+from .inference.network import finite_views, predict, predict_scene
 from .inference.refine import MOST_VIEWS, refine
 from .model import Pi3, Pi3X, as_arrays
 from .nets.geometry import inference_size, scale_intrinsics, transform, window
@@ -122,19 +127,99 @@ def truth_of(batch: dict[str, Tensor], published: bool = True) -> dict[str, np.n
 
 
 def pose_scores(
-    out: dict[str, np.ndarray], truth: dict[str, np.ndarray], published: bool = False
+    out: dict[str, np.ndarray],
+    truth: dict[str, np.ndarray],
+    published: bool = False,
+    without_edges: bool = False,
 ) -> dict:
     """Errors in degrees of all pairs of one scene, lists named as PAIRS, and its "point_error".
     If some pairs have no baseline, the list "has_baseline" tells `summary` which. published: it
-    does not, so that those count as wrong.
+    does not, so that those count as wrong. without_edges: see `_point_pairs`.
     """
     to_camera = (np.linalg.inv(x.astype(float)) for x in (out["camera_poses"], truth["poses"]))
     pairs = zip(PAIRS, metrics.relative_pose_errors(*to_camera), strict=True)
-    error = metrics.point_error(out["points"][truth["mask"]], truth["points"][truth["mask"]])
+    error = metrics.point_error(*_point_pairs(out, truth, without_edges))
     scores = {name: errors.tolist() for name, errors in pairs} | {"point_error": error}
     if not published and not (moved := _has_baseline(truth)).all():
         scores["has_baseline"] = moved.tolist()
     return scores
+
+
+def _point_pairs(out: dict, truth: dict, without_edges: bool) -> tuple[np.ndarray, np.ndarray]:
+    """Predicted and true points (n, 3) at the labels. without_edges: only at those that are
+    `away_from_edges`, and no farther than `_shortening` allows.
+    """
+    mask = truth["mask"]
+    if not (without_edges and mask.any()):
+        return out["points"][mask], truth["points"][mask]
+    mask = np.stack([away_from_edges(depth) for depth in truth["depth"] * mask])
+    points = out["points"][mask]
+    rays = points - out["camera_poses"][mask.nonzero()[0], :3, 3]
+    factor = _shortening(out["local_points"][..., 2][mask], truth["depth"][mask])
+    return points - (1 - factor[:, None]) * rays, truth["points"][mask]
+
+
+def _depth_pairs(out: dict, maps: Sequence[np.ndarray], without_edges: bool) -> list[np.ndarray]:
+    """Predicted and true depth (n,) of all pixels of the true maps, to whose size the prediction is
+    resized. without_edges: as in `_point_pairs`, and depth edges are not interpolated.
+    """
+    depths, labels = [], []
+    for depth, true in zip(out["local_points"][..., 2], maps, strict=True):
+        resized = cv2.resize(depth, true.shape[::-1], interpolation=cv2.INTER_CUBIC)
+        if without_edges:
+            sharp = cv2.resize(depth, true.shape[::-1], interpolation=cv2.INTER_NEAREST_EXACT)
+            resized = np.where(np.abs(resized - sharp) < 0.05 * sharp, resized, sharp)
+            true = true * away_from_edges(true, math.ceil(len(true) / len(depth) / 2))
+        depths.append(resized.ravel())
+        labels.append(true.ravel())
+    depth, true = np.concatenate(depths), np.concatenate(labels)
+    known = true > 0
+    if not np.isfinite(depth[known]).all():
+        raise NotFinite()
+    if without_edges and known.any():
+        depth[known] *= _shortening(depth[known], true[known])
+    return [depth, true]
+
+
+def _shortening(depth: np.ndarray, truth: np.ndarray) -> np.ndarray:
+    """Factors (n,) that limit predicted depth to twice the farthest label, at the ratio of their
+    medians. Beside an edge that sparse labels do not show, a label may be paired with the horizon.
+    """
+    limit = 2 * truth.max() * np.median(depth) / np.median(truth)
+    return np.divide(limit, depth, out=np.ones_like(depth), where=(depth > limit) & (limit > 0))
+
+
+def _failure(out: dict, truth: dict) -> str:
+    """Why a prediction cannot be scored; "" if it can."""
+    points = out["points"][truth["mask"]]
+    if not (finite_views(out).all() and np.isfinite(points).all()):
+        return NOT_FINITE
+    if not np.ptp(out["camera_poses"][:, :3, 3], axis=0).any() and _has_baseline(truth).any():
+        return "the predicted cameras coincide: check the weights"
+    if len(points) > 2 and not np.ptp(points, axis=0).any():
+        return "the predicted points coincide: check the weights"
+    return ""
+
+
+def _or_failure(score: Callable[[dict, dict], dict], out: dict, truth: dict) -> dict:
+    """score(out, truth). If the prediction has "failed", which gives the cause: misses or NaN in
+    all the scores that the ground truth allows.
+    """
+    cause = _failure(out, truth)
+    if not cause:
+        with suppress(NotFinite):
+            return score(out, truth)
+    depth = np.where(truth["mask"], truth["depth"], 1)[..., None]
+    exact = {"camera_poses": truth["poses"], "points": truth["points"]}
+    scores = score(exact | {"local_points": depth.repeat(3, -1)}, truth)
+    for name in scores.keys() - {"has_baseline", "valid_pixels"}:
+        if name in PAIRS:
+            scores[name] = [math.nan] * len(scores[name])
+        elif name == "point_error" and math.isnan(scores[name]):  # there is no depth
+            del scores[name]
+        else:
+            scores[name] = 0.0 if "delta" in name else math.nan
+    return scores | {"failed": cause or NOT_FINITE}
 
 
 def _has_baseline(truth: dict[str, np.ndarray]) -> np.ndarray:
@@ -172,14 +257,18 @@ def _about_baselines(means: dict[str, float]) -> str:
 
 
 def summary(rows: list[dict]) -> dict[str, float]:
-    """One row for many: all pairs together, depth errors by pixels, means of all other numbers."""
+    """One row for many: all pairs together, depth errors by pixels, means of all other numbers.
+    The NaN of a row that has "failed" makes a mean undefined.
+    """
     result = {}
     for method in ("", "sift_"):
         if f"{method}rotation" in rows[0]:
             result |= _pose_summary(rows, method)
     names = {name for row in rows for name in row if name.removeprefix("sift_") not in PAIRS}
-    for name in sorted(names - {"has_baseline"}):
-        known = [row for row in rows if np.isfinite(row.get(name, np.nan))]
+    for name in sorted(names - {"has_baseline", "failed"}):
+        known = [row for row in rows if name in row]
+        if name == "point_error":  # which is NaN for a scene without depth, too
+            known = [row for row in known if "failed" in row or not np.isnan(row[name])]
         by_pixels = name.removeprefix("scale_") in metrics.DEPTH
         weights = [row["valid_pixels"] if by_pixels else 1 for row in known]
         if known:
@@ -203,6 +292,7 @@ def validate(
     published: see `pose_scores`; runs that began before 0.12 keep that measure.
     """
     size = settings.validation_size(cfg)
+    without_edges = settings.leaves_out_edges(state.inference)
     device = next(state.model.parameters()).device
     rows, pictures, names, sequences, bad = {}, {}, {}, {}, []
     for name, samples in sets.items():
@@ -225,7 +315,7 @@ def validate(
                 continue
             out, truth = as_arrays(out), truth_of(batch, published)
             row = {f"loss/{name}": float(value) for name, value in losses.items()}
-            rows[name, position] = row | sample_scores(out, truth, published)
+            rows[name, position] = row | sample_scores(out, truth, published, without_edges)
             sequences[f"{name}/{position}"] = f"{name}/{sequence}"
             if position < drawn and samples is next(iter(sets.values())):
                 pictures[position] = held_out_row(out, truth, frames)
@@ -239,20 +329,32 @@ def validate(
     by_set = {}
     for name in sets:
         by_set[name] = summary([row for (source, _), row in rows.items() if source == name])
-    samples = {f"{name}/{position}": summary([row]) for (name, position), row in rows.items()}
+    samples = {f"{name}/{position}": _alone(row) for (name, position), row in rows.items()}
     sequences = dict(item for part in dist.gather(sequences) for item in part.items())
     return Result(means, samples, pictures, names, by_set, sequences)
 
 
+def _alone(row: dict, total: Callable = summary) -> dict:
+    """The `summary` of one row, with the cause if it has failed."""
+    return total([row]) | ({"failed": row["failed"]} if "failed" in row else {})
+
+
 def sample_scores(
-    out: dict[str, np.ndarray], truth: dict[str, np.ndarray], published: bool = False
+    out: dict[str, np.ndarray],
+    truth: dict[str, np.ndarray],
+    published: bool = False,
+    without_edges: bool = False,
 ) -> dict:
-    """What a run's validation scores of one scene. published: see `pose_scores`."""
-    scores = pose_scores(out, truth, published)
-    if truth["mask"].any():
-        depths = out["local_points"][..., 2], truth["depth"]
-        scores |= metrics.depth_errors(*depths, "median", exact=not published)
-    return scores
+    """What a run's validation scores of one scene. The options: see `pose_scores`."""
+
+    def score(out: dict, truth: dict) -> dict:
+        scores = pose_scores(out, truth, published, without_edges)
+        if truth["mask"].any():
+            depths = _depth_pairs(out, truth["depth"], without_edges)
+            scores |= metrics.depth_errors(*depths, "median", exact=not published)
+        return scores
+
+    return _or_failure(score, out, truth)
 
 
 def table_measures(has_depth: bool) -> list[Measure]:
@@ -286,7 +388,8 @@ def _score_table(model: Pi3, reader: Reader, table: dict, dtype: torch.dtype | N
         watch.at(position, "table")
         batch = unpack(data.stack([samples[(position, table["views"], *table["size"])]]))
         out = predict(model, batch["images"].to(model.device), dtype)
-        rows.append(sample_scores(as_arrays(out), truth_of(batch, published), published))
+        truth = truth_of(batch, published)
+        rows.append(sample_scores(as_arrays(out), truth, published, "without_edges" in table))
     return summary([row for part in dist.gather(rows) for row in part])
 
 
@@ -372,11 +475,11 @@ def find_scene(
         given = known_views(shapes, truth["images"].shape[2:0:-1], *known)
     with phase(f"predict {len(frames)} views"):
         out = predict_scene(model, truth["images"], dtype, given)
-    if not getattr(args, "benchmark", None) and not np.isfinite(out["camera_poses"]).all():
-        raise ValueError("the network's output is not finite: check the weights, or try --amp off")
     truth["refined"] = settings.refines(settings.of_model(model), args, len(frames))
-    if truth["refined"]:
+    if truth["refined"] and not _failure(out, truth):
         out = _refined(reader, item, frames, out, truth["intrinsics"], args)
+    elif settings.chosen(settings.of_model(model), args)["refine"] and not truth["refined"]:
+        tell_once(f"refinement skipped: slow for over {MOST_VIEWS} views (enable: --refine)")
     return out, truth
 
 
@@ -405,13 +508,16 @@ def score_sequence(
     model: Pi3, reader: Reader, item: int, drawn: list[int], frames: list[int], args, dtype
 ) -> dict:
     """Pose scores of the views `drawn`, and all others of `frames`. What has no score, such as the
-    trajectory of two frames, is reported and left out.
+    trajectory of two frames, is reported and left out. "refined" is "partly" if only one of the two
+    sets of views is.
     """
-    scores = {"refined": False}
+    scores, refined = {}, []
+    published = bool(getattr(args, "benchmark", None))
     if "pose" in args.metrics or args.permutation:
         out, truth = find_scene(model, reader, item, drawn, args, dtype)
-        scores["refined"] |= truth["refined"]
-        scores |= pose_scores(out, truth, bool(getattr(args, "benchmark", None)))
+        refined.append(truth["refined"])
+        score = partial(pose_scores, published=published, without_edges=not published)
+        scores |= _or_failure(score, out, truth)
         if args.permutation:  # the largest change, relative to the output's largest value
             orders = truth["images"], truth["images"][::-1].copy()
             one, other = (predict_scene(model, images, dtype) for images in orders)
@@ -432,22 +538,31 @@ def score_sequence(
     if parts or args.pictures:
         out, truth = find_scene(model, reader, item, frames, args, dtype)
         is_metric = "metric" in out and reader.in_metres(item)
-        scores["refined"] |= truth["refined"]
+        refined.append(truth["refined"])
         scores["frames"] = len(frames)
         for part in parts:
             try:
                 with phase(f"score {part}"):
-                    scores |= scores_of(part, out, truth, args, is_metric)
+                    score = partial(scores_of, part, args=args, in_metres=is_metric)
+                    scores |= _or_failure(score, out, truth)
             except ValueError as error:
                 tqdm.write(f"{reader.name(item)}: cannot evaluate {part}: {caught(error)}")
         if "trajectory" in parts and "rpe_rot_deg" in scores and "ate" not in scores:
             tqdm.write(f"{reader.name(item)}: the camera only rotates: skipping ate and rpe_trans")
-        if "valid_pixels" in scores and scores["valid_pixels"] < truth.get("labels", 0):
-            lost = f"{100 * (1 - scores['valid_pixels'] / truth['labels']):.3g} % of the depth"
-            tqdm.write(f"{reader.name(item)}: {lost} is ignored: {_why_left_out(reader, args)}")
-        if args.pictures:
+        if "valid_pixels" in scores and not published:
+            limit = args.max_depth or math.inf
+            within = sum(np.count_nonzero((it > 0) & (it < limit)) for it in truth["maps"])
+            scores["at_edges"] = 100 * (1 - scores["valid_pixels"] / within)
+            if within < truth.get("labels", 0):
+                lost = f"{100 * (1 - within / truth['labels']):.3g} % of the depth is ignored"
+                tqdm.write(f"{reader.name(item)}: {lost}: {_why_left_out(reader, args)}")
+        if args.pictures and "failed" not in scores:
             draw_sequence(args.pictures / reader.name(item).replace("/", "_"), out, truth)
-    return scores
+    return scores | {"refined": _all_or_partly(refined)}
+
+
+def _all_or_partly(flags: list) -> bool | str:
+    return "partly" if len(set(flags)) > 1 else bool(flags) and flags[0]
 
 
 def _why_left_out(reader: Reader, args: Namespace) -> str:
@@ -470,7 +585,7 @@ def scores_of(part: str, out: dict, truth: dict, args, in_metres: bool) -> dict[
             scores["metric_ate"] = metrics.trajectory_errors(*poses, with_scale=False)["ate"]
         return scores
     if part == "points":
-        points, true_points = (scene["points"][truth["mask"]] for scene in (out, truth))
+        points, true_points = _point_pairs(out, truth, without_edges=not published)
         count = min(len(points), args.max_points or len(points))
         chosen = np.linspace(0, len(points) - 1, count).astype(int)
         pairs = points[chosen], true_points[chosen]
@@ -479,10 +594,7 @@ def scores_of(part: str, out: dict, truth: dict, args, in_metres: bool) -> dict[
         else:
             scores = metrics.evaluate_reconstruction(*pairs, args.max_distance)
         return scores | {"point_error": metrics.point_error(points, true_points)}
-    maps = truth["maps"]
-    views = zip(out["local_points"][..., 2], maps, strict=True)
-    depth = [cv2.resize(z, true.shape[::-1], interpolation=cv2.INTER_CUBIC) for z, true in views]
-    pairs = [np.concatenate([view.ravel() for view in part]) for part in (depth, maps)]
+    pairs = _depth_pairs(out, truth["maps"], without_edges=not published)
     limits = args.max_depth, args.clip
     most = getattr(args, "align_pixels", metrics.FITTED)
     exact = args.align_lr is None
@@ -628,7 +740,8 @@ def main() -> None:
                 return score_sequence(model, reader, item, drawn, frames, options, dtype)
 
     rows, problems = score_all(items, score)
-    if rows and not any(_lines(summary(list(rows.values())))):
+    has_failed = any("failed" in row for row in rows.values())
+    if rows and not has_failed and not any(_lines(summary(list(rows.values())))):
         remedy = "see the messages above; --metrics pose needs only two posed frames"
         raise ValueError(
             f"{args.data}: no results for --metrics {' '.join(args.metrics)}: {remedy}"
@@ -675,10 +788,11 @@ def report(
     compared: dict | None = None,
     repeated: dict | None = None,
 ) -> None:
-    """Print and write the scores of all and of each; exit code 1 where some are left out.
+    """Print and write the scores of all and of each; exit code 1 if some are left out or fail.
     compared: a `Benchmark.result`. repeated: the scores of --table.
     """
     refined = {name: row.pop("refined", False) for name, row in rows.items()}
+    failed = {name: row["failed"] for name, row in sorted(rows.items()) if "failed" in row}
     if dist.is_main():
         for line in problems:
             print(f"skipped: {line}")
@@ -689,23 +803,28 @@ def report(
         others = {key: result[key] for key in result.keys() - {it.name for it in measures}}
         for line in filter(None, [*_lines(others), _about_baselines(result)]):
             print(line)
-        if any(refined.values()):
-            print("refined with OpenCV (disable: --no-refine)")
+        for line in about_failures("the network", failed, len(rows), kind):
+            print(line)
+        if share := result.get("at_edges"):
+            print(f"{share:.3g} % of the depth labels lie at edges, and are not scored")
+        if how := _all_or_partly(list(refined.values())):
+            limit = f" only up to {MOST_VIEWS} views" if how == "partly" else ""
+            print(f"refined with OpenCV{limit} (disable: --no-refine)")
         if repeated:
             known = [it for it in table_measures("abs_rel" in repeated) if it.name in repeated]
             figures = ", ".join(f"{it.title} {it.text(repeated[it.name])}" for it in known)
             print(f"on the run's validation samples, unrefined: {figures}")
         if out:
-            each = {name: total([rows[name]]) | {"refined": refined[name]} for name in sorted(rows)}
+            each = {it: _alone(rows[it], total) | {"refined": refined[it]} for it in sorted(rows)}
             table = [{kind: name} | row for name, row in each.items()]
-            content = {"all": result, f"{kind}s": each, "refined": any(refined.values())}
+            content = {"all": result, f"{kind}s": each, "refined": how}
             content |= {"table": repeated} if repeated else {}
             write_scores(out, content, table, compared)
             print(out)
         if compared:
             print(comparison(compared))
     dist.finish()
-    if problems:
+    if problems or failed:
         sys.exit(1)
 
 

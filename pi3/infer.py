@@ -21,6 +21,7 @@ import sys
 from argparse import BooleanOptionalAction, Namespace
 from collections.abc import Iterator
 from importlib.util import spec_from_file_location
+from itertools import compress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -38,6 +39,7 @@ from common.files.faults import in_one_line
 from common.files.outputs import Item, Outputs, add_overwrite, naming_earlier, unstaged
 from common.inference import interruptible, progress, tell_unused, unused_amp
 from common.runtime.bars import phase
+from common.runtime.errors import NotFinite
 from common.runtime.gpu import DEVICES
 from common.runtime.io_threads import ahead
 from common.runtime.memory import free_memory, is_exhausted
@@ -54,6 +56,7 @@ from .inference.inputs import count_inputs, files_by_name, find_inputs, is_video
 from .inference.inputs import read_conditions, read_inputs, to_one_size, whole_shape
 from .inference.lenses import fit_intrinsics, known_intrinsics, sure_points
 from .inference.lenses import with_intrinsics, with_known
+from .inference.network import finite_views
 from .inference.refine import MOST_VIEWS, refine
 from .inference.results import scene_item, write_scene
 from .model import Pi3, Pi3X, resized
@@ -97,7 +100,9 @@ def main() -> None:
 
         scene = _read(args, inputs, count, pixel_limit, _fixed_size(model))
         _refuse_new_damage(args, inputs, scene)
-        out = _predict(args, model, dtype, inputs, scene)
+        out = _predict(args, model, dtype, scene)
+        scene, out = _without_failed(args, inputs, scene, out)
+        out = _fit_cameras(args, model, inputs, scene, out)
         _write(args, results, project, inputs, scene, out, model)
 
     advise(args.onnx or args.checkpoint, QUALITY, NETWORKS[0], "matched" in out)
@@ -267,13 +272,9 @@ def _refuse_new_damage(args: Namespace, inputs: list[Path], scene: _Scene) -> No
 
 
 def _predict(
-    args: Namespace,
-    model: Pi3 | OnnxPi3,
-    dtype: torch.dtype | None,
-    inputs: list[Path],
-    scene: _Scene,
+    args: Namespace, model: Pi3 | OnnxPi3, dtype: torch.dtype | None, scene: _Scene
 ) -> dict[str, np.ndarray]:
-    """The network's output for all images, refined if that is wanted. Known intrinsics are kept."""
+    """The network's output for all images, and which pixels are "opaque" if some are not."""
     count, height, width, _ = scene.images.shape
     print(f"{plural(count, 'image')} at {width}x{height}: running the model", flush=True)
     chunk = _choose_chunk(args, model, count, height * width, dtype)
@@ -288,10 +289,55 @@ def _predict(
     if scene.opaque:
         whole = np.ones((height, width), bool)
         out["opaque"] = np.stack([scene.opaque.get(name, whole) for name in scene.names])
+    return out
+
+
+def _without_failed(
+    args: Namespace, inputs: list[Path], scene: _Scene, out: dict[str, np.ndarray]
+) -> tuple[_Scene, dict[str, np.ndarray]]:
+    """Leave out the images whose prediction is not finite, like unreadable ones. NotFinite if none
+    remains, or if the earlier results have one of them.
+    """
+    is_finite = finite_views(out)
+    if is_finite.all():
+        return scene, out
+    files = files_by_name(inputs, args.interval)
+    names = np.array(scene.names)[~is_finite].tolist()
+    failed = [NotFinite(files.get(name, f"{inputs[0]}, frame {name}")) for name in names]
+    has_earlier = any((args.out / "depth" / f"{name}.png").exists() for name in names)
+    if not is_finite.any() or (has_earlier and not args.overwrite):
+        raise NotFinite(args.input[0])
+    good = np.flatnonzero(is_finite).tolist()
+    scene = scene._replace(
+        images=scene.images[good],
+        names=list(compress(scene.names, is_finite)),
+        views=list(compress(scene.views, is_finite)),
+        times=list(compress(scene.times, is_finite)),
+        given=scene.given and scene.given.select(good),
+        failed=[*scene.failed, *map(str, failed)],
+    )
+    return scene, {name: value[good] for name, value in out.items()}
+
+
+def _originals(args: Namespace, inputs: list[Path], scene: _Scene) -> Iterator[tuple]:
+    """(name, image) of the scene's images, read again at their own size."""
+    names = set(scene.names)
+    return (found for found in ahead(read_inputs(inputs, args.interval, [])) if found[0] in names)
+
+
+def _fit_cameras(
+    args: Namespace,
+    model: Pi3 | OnnxPi3,
+    inputs: list[Path],
+    scene: _Scene,
+    out: dict[str, np.ndarray],
+) -> dict[str, np.ndarray]:
+    """The output, refined if that is wanted. Known intrinsics are kept."""
+    count = len(scene.names)
     known = known_intrinsics(scene.given)
     if settings.refines(model.inference_settings, args, count):
         print("refining with bundle adjustment on SIFT matches", flush=True)
-        originals = (image for _, image in ahead(read_inputs(inputs, args.interval, [])))
+        originals = (image for _, image in _originals(args, inputs, scene))
         out = refine(originals, out, [view.camera for view in scene.views], scene.whole, known)
         _tell_matches(out, scene.names)
     elif settings.chosen(model.inference_settings, args)["refine"]:
@@ -362,8 +408,7 @@ def _write(
 
     if args.colmap:
         files = files_by_name(inputs, args.interval)
-        again = ahead(read_inputs(inputs, args.interval, []))
-        sources = ((image, files.get(name)) for name, image in again)
+        sources = ((image, files.get(name)) for name, image in _originals(args, inputs, scene))
         most = min(args.max_points, _COLMAP_POINTS)
         with project.staging(project_item(project.folder)) as stage:
             line = write_project(stage, scene.views, sources, arrays, scene.images, most)

@@ -31,11 +31,11 @@ from common.files.results import check_results
 from common.files.tables import names_as_text
 from common.runtime import shell, watch
 from common.runtime.bars import progress_bar
-from common.runtime.errors import caught
+from common.runtime.errors import NOT_FINITE, NotFinite, caught
 from common.runtime.words import plural
 from common.scoring.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
 from common.scoring.history import Measure, Result, mean_over_sets
-from common.scoring.report import metric_table
+from common.scoring.report import about_failures, metric_table
 from common.sets import check_files
 from common.sets.overlap import warn_if_trained
 from common.sets.proof import Proof, note_left_out
@@ -131,6 +131,7 @@ def score(
             write(pair, left, truth, disparity)
         scores = metrics(*map(torch.from_numpy, (disparity, truth, counts)))
         row |= {name: value.item() for name, value in scores.items()}
+        row |= {} if math.isfinite(row["epe"]) else {"failed": NOT_FINITE}
         rows.append(row | {"pixels": int(counts.sum())})
     seconds /= max(len(rows), 1)
     rows = [row for part in dist.gather(rows) for row in part]
@@ -340,18 +341,16 @@ def main() -> None:
     if not last["images"]:
         fault = f"no pair with known disparities below {max_disparity:g} px"
         raise ValueError(f"{args.data}: {'; '.join([fault, *left_out[:1]])}")
-    wrong = [row["pair"] for row in last["per_pair"] if not math.isfinite(row["epe"])]
-    not_finite = f"non-finite disparities in {plural(len(wrong), 'pair')}, so EPE is undefined"
-    not_finite += ": check the weights, or try --amp off"
-    if len(wrong) == last["images"]:
-        raise ValueError(f"{args.checkpoint}: {not_finite}")
+    failed = {row["pair"]: row["failed"] for row in last["per_pair"] if "failed" in row}
+    if len(failed) == last["images"]:
+        raise NotFinite(args.checkpoint)
     print(f"\n{table(results, 'per_image')}\n")
     if len({row["pixels"] for row in last["per_pair"]}) > 1:  # else both means weigh pairs alike
         print(f"{table(results, 'per_pixel')}\n")
     each = f"{plural(last['images'], 'pair')}, {last['seconds']:.2f} s/pair"
     if args.dataset == "auto":
-        pixels = "all" if mask == "all" else "non-occluded"
-        print(f"{each}, {pixels} pixels scored; use --benchmark for a paper's protocol")
+        pixels = "labelled" if mask == "all" else "non-occluded"
+        print(f"{each}, {pixels} pixels scored; use --dataset or --benchmark as papers do")
     else:
         print(f"{each}; papers report {number} on this data set")
     if args.refine:
@@ -359,8 +358,8 @@ def main() -> None:
     if mask == "noc":
         lacking = sum(not pair.mask for pair in pairs if pair.name not in last["unreadable"])
         print(f"mask noc; using all pixels for {plural(lacking, 'pair')} without an occlusion mask")
-    if wrong:
-        print(f"WARNING: {not_finite}")
+    for line in about_failures(name, failed, last["images"], "pair"):
+        print(line)
     for line in filter(None, [*left_out, _about_range(last, searched, args.scale)]):
         print(line)
     if args.out:

@@ -46,6 +46,7 @@ from common.files.outputs import Item, Outputs, add_overwrite, unstaged
 from common.files.photographs import list_photographs
 from common.inference import about_unfinished, interruptible, job_of, progress, remaining
 from common.inference import tell_unused, unused_amp
+from common.runtime.errors import NotFinite
 from common.runtime.io_threads import in_threads
 from common.runtime.words import plural
 from common.zoo import hub
@@ -318,6 +319,8 @@ def _predict(
         work.disparity = run(left, right)
         if args.labels:
             work.mirrored = run(right[:, ::-1].copy(), left[:, ::-1].copy())
+        if not all(it is None or np.isfinite(it).all() for it in (work.disparity, work.mirrored)):
+            raise NotFinite()
     return work
 
 

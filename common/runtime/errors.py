@@ -18,6 +18,7 @@ from . import watch
 
 # What gloo and NCCL say in the middle of a step where another process is gone
 LOST = re.compile("(closed|reset) by peer|remote process exited|Broken pipe")
+NOT_FINITE = "the prediction is not finite: check the weights, or try --amp off"
 ROOT = Path(__file__).resolve().parents[2]  # of the repository, or of the installed package
 _STANDARD_LIBRARY = os.path.dirname(os.__file__)
 # A byte for each place whose traceback was printed, in memory that forked workers share
@@ -26,6 +27,13 @@ _shown: list[mmap.mmap] = []
 
 class Failure(RuntimeError):
     """What ends a run though the code is right, with a text for the user."""
+
+
+class NotFinite(ValueError):
+    """A network has returned NaN or infinity. All five report it in these words."""
+
+    def __init__(self, name: object = "") -> None:
+        super().__init__(f"{name}: {NOT_FINITE}" if name else NOT_FINITE)
 
 
 def tell(error: Exception) -> bool:

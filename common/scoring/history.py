@@ -76,6 +76,11 @@ class Result:
             self.means = self.means | {f"{name}/{key}": it for key, it in scores.items()}
 
     @property
+    def failures(self) -> dict[str, str]:
+        """{name: cause} of the samples whose prediction has failed."""
+        return {name: str(row["failed"]) for name, row in self.samples.items() if "failed" in row}
+
+    @property
     def independent(self) -> int:
         """The number of samples, counting those of one source as one."""
         return len({self.sources.get(name, name) for name in self.samples})
@@ -246,7 +251,9 @@ class Progress:
         self.baseline = {"name": name, **self.followed(results)}
 
     def followed(self, results: dict[str, Result]) -> Scores:
-        """The scores that are followed, and the standard errors of their changes since step 0."""
+        """The scores that are followed, the standard errors of their changes since step 0, and the
+        share of the samples that have "failed", if any have.
+        """
         scores: Scores = {}
         for name, result in results.items():
             scores[name] = result.followed(self.measures)
@@ -254,6 +261,8 @@ class Progress:
                 error = change_error(self.first.get(name, {}), result.samples, key, result.sources)
                 if math.isfinite(error):
                     scores[name][f"{key} error"] = error
+            if result.failures:
+                scores[name]["failed"] = len(result.failures) / len(result.samples)
         return scores
 
     @property
@@ -279,6 +288,8 @@ class Progress:
         for step in self.scores if with_blends else self.steps:
             score = self.score(step, "own")
             if not math.isfinite(score) or self.lost(step) > self.allowed or step in self.gone:
+                continue
+            if any("failed" in scores for scores in self.scores[step].values()):
                 continue
             if best is None or self.is_better(step, best):
                 best = step

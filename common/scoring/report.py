@@ -23,6 +23,18 @@ def metric_table(caption: str, measures: Sequence[Measure], methods: Mapping[str
     return "\n".join([caption, *aligned(rows)]).strip("\n") if rows[1:] else caption
 
 
+def about_failures(method: str, causes: Mapping[str, str], count: int, noun: str) -> list[str]:
+    """A warning for each cause of failed predictions. causes: by sample, of `count` in all."""
+    lines = []
+    for cause in dict.fromkeys(causes.values()):
+        names = [str(name) for name in causes if causes[name] == cause]
+        listed = ", ".join(names[:5]) + " ..." * (len(names) > 5)
+        failed = f"{method} failed on {len(names)} of {plural(count, noun)} ({listed})"
+        effect = "Failures count as misses, and leave the other metrics undefined"
+        lines.append(f"WARNING: {failed}: {cause}. {effect}")
+    return lines
+
+
 class _Row(NamedTuple):
     measure: Measure
     before: float  # NaN where it is unknown, like the others

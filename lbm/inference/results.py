@@ -71,7 +71,7 @@ class Results:
         def fetch(step: tuple[int, tuple[np.ndarray, dict[str, Tensor]]]) -> _Tracked:
             t, (frame, out) = step  # only this thread waits for the GPU
             found = {name: value[0].cpu().float().numpy() for name, value in out.items()}
-            started = self.queries[:, 0] <= t
+            started = (self.queries[:, 0] <= t) & np.isfinite(found["points"]).all(-1)
             points = np.where(started[:, None], found["points"], np.nan)
             is_sure = (found["visible"] > 0) & (found["uncertainty"] < _UNSURE)
             return frame, points, started & is_sure

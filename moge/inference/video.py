@@ -8,7 +8,7 @@ frame keeps the scale that the network gives it: aligning consecutive frames did
 import json
 import math
 from collections.abc import Callable, Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 
 import numpy as np
@@ -16,6 +16,7 @@ import numpy as np
 from common.draw import colorize
 from common.files.video import Frame, Mp4Writer, VideoReader
 from common.inference import progress
+from common.runtime.errors import NotFinite
 from common.runtime.io_threads import ahead, in_threads
 from common.runtime.words import plural
 
@@ -37,6 +38,7 @@ def write_video(
     resume: bool = False,
     on_saved: Callable[[Path], None] = lambda file: None,
     depth_folder: Path | None = None,
+    failed: list[int] | None = None,
 ) -> str:
     """Write depth_vis.mp4, fov.json, times.npy and, with `maps`, depth/NNNNNN.npy; returns a line
     about it.
@@ -44,6 +46,8 @@ def write_video(
     infer(image, fov_x=...) is `MoGe.infer`. shrink: gives a frame the size of the results. fov_x:
     in degrees, if known. resume: the depth files in the folder are of this job, and are used.
     on_saved: is called with each depth file. depth_folder: for these files, instead of depth/.
+    failed: gets the frames for which `infer` raises NotFinite; they are black and have no depth
+    file. Without it, such a frame ends the call.
     """
     video = VideoReader(path, square_pixels=True)
     count = video.count()
@@ -51,7 +55,7 @@ def write_video(
     height, width = samples[0].shape[:2]
     fov_x = fov_x or _estimate_fov(path, samples, infer)
     fov_y = math.degrees(2 * math.atan(math.tan(math.radians(fov_x) / 2) * height / width))
-    depths = np.stack([infer(frame, fov_x=fov_x)["depth"][::2, ::2] for frame in samples])
+    depths = np.stack([out["depth"][::2, ::2].copy() for out in _finite(samples, infer, fov_x)])
     limits = disparity_limits(depths[np.isfinite(depths) & (depths > 0)])
     del samples, depths
 
@@ -67,14 +71,22 @@ def write_video(
             stored = _stored_depth(_file_of(frames, frame), (height, width)) if resume else None
             yield frame._replace(image=shrink(frame.image)), stored
 
-    def predict(given: tuple[Frame, np.ndarray | None]) -> tuple[Frame, np.ndarray, bool]:
+    def predict(given: tuple[Frame, np.ndarray | None]) -> tuple[Frame, np.ndarray | None, bool]:
         frame, stored = given
         if stored is not None:
             return frame, stored, False
-        return frame, infer(frame.image, fov_x=fov_x)["depth"], True
+        try:
+            return frame, infer(frame.image, fov_x=fov_x)["depth"], True
+        except NotFinite:
+            if failed is None:
+                raise
+            failed.append(frame.number)
+            return frame, None, False
 
-    def save(found: tuple[Frame, np.ndarray, bool]) -> Frame:
+    def save(found: tuple[Frame, np.ndarray | None, bool]) -> Frame:
         frame, depth, is_new = found
+        if depth is None:
+            return frame._replace(image=np.zeros_like(frame.image))
         if maps and is_new:
             np.save(_file_of(frames, frame), depth)
         if maps:
@@ -98,8 +110,19 @@ def write_video(
     return f"{plural(len(times), 'frame')} of {width} x {height} pixels, {view}: {files}"
 
 
+def _finite(samples: list[np.ndarray], infer: Infer, fov_x: float | None = None) -> Iterator[dict]:
+    """The results of the frames on which the network does not fail. NotFinite if there is none."""
+    count = 0
+    for frame in samples:
+        with suppress(NotFinite):
+            yield infer(frame, fov_x=fov_x)
+            count += 1
+    if not count:
+        raise NotFinite()
+
+
 def _estimate_fov(path: Path, samples: list[np.ndarray], infer: Infer) -> float:
-    focal = np.median([infer(frame)["intrinsics"][0, 0] for frame in samples])
+    focal = np.median([out["intrinsics"][0, 0] for out in _finite(samples, infer)])
     if not focal > 0:
         raise ValueError(f"{path}: cannot estimate the field of view: pass --fov_x")
     return math.degrees(2 * math.atan(0.5 / focal))

@@ -48,3 +48,8 @@ def not_in_optimizer(
 def keeps_published_views(run: Run) -> bool:
     """Whether the run began before 0.12, and so validates on the benchmarks' views and measures."""
     return run.first_format < 7
+
+
+def scores_depth_edges(run: Run) -> bool:
+    """Whether the run began before 0.16, and so validates on the labels at depth edges too."""
+    return run.first_format < 10

@@ -13,7 +13,7 @@ from ..metrics import align_poses, umeyama
 from ..model import PATCH, Pi3, Pi3X
 from ..nets.edges import depth_edge, depth_normal_edge
 from ..nets.given import Given
-from .network import predict_scene
+from .network import finite_views, predict_scene
 
 KEPT_BYTES = 20  # of a pixel until the results are written: image, point, confidence and mask
 
@@ -42,42 +42,46 @@ def predict_parts(
     """The output for images (N, H, W, 3) uint8, without a batch axis. More than `chunk` of them are
     processed in parts that share `overlap` images, and aligned by the points of these.
     with_points: false leaves out the points in the world, which follow from the others.
+    Images whose prediction is not finite keep it, and are not shared with the next part.
     """
     merged: dict[str, np.ndarray] = {}
+    good: list[int] = []
     starts = range(0, max(1, len(images) - overlap), chunk - overlap)
     for start in progress(starts, "predict", len(starts), "part"):
-        known = given and given.part(start, start + chunk)
-        out = predict_scene(model, images[start : start + chunk], dtype, known)
+        shared = good[max(0, len(good) - overlap) :]
+        new = np.arange(start + overlap if start else 0, min(start + chunk, len(images)))
+        views = [*shared, *new.tolist()] if start else slice(chunk)
+        out = predict_scene(model, images[views], dtype, given and given.select(views))
         out.pop("metric", None)
-        if start:
-            before = {name: value[start : start + overlap] for name, value in merged.items()}
-            _align(out, before, start)
+        is_finite = finite_views(out)[len(shared) :]
+        good += new[is_finite].tolist()
+        if shared and is_finite.any():
+            _align(out, {name: value[shared] for name, value in merged.items()}, start)
         if not with_points:
             out.pop("global_points", None)
             del out["points"]
         if len(starts) == 1:
             return out
-        shared = overlap if start else 0
         for name, value in out.items():
             if not start:
                 merged[name] = np.empty((len(images), *value.shape[1:]), np.float32)
-            merged[name][start + shared : start + chunk] = value[shared:]
-    if given and given.keeps_unit:  # so far, all parts have the unit of the first one
-        _to_given_unit(merged, given)
+            merged[name][new] = value[len(shared) :]
+    if given and given.keeps_unit and good:  # so far, all parts have the unit of the first one
+        _to_given_unit(merged, given, good)
     return merged
 
 
-def _to_given_unit(out: dict[str, np.ndarray], given: Given) -> None:
-    """Scale a joined result to the unit of all that is given, by about a million depth values."""
+def _to_given_unit(out: dict[str, np.ndarray], given: Given, good: list[int]) -> None:
+    """Scale a joined result to the given unit, by the `good` views and a million depths at most."""
     values = dict(given.values)
     step = 1
     if "depths" in values:
         step += math.isqrt(int(values["depths"].count_nonzero()) // 1_000_000)
         values["depths"] = values["depths"][:, :, ::step, ::step]
-    few = {name: out[name][:, ::step, ::step] for name in out.keys() & {"local_points", "conf"}}
-    few |= {"camera_poses": out["camera_poses"], "metric": np.ones(())}
+    few = {name: out[name][good, ::step, ::step] for name in out.keys() & {"local_points", "conf"}}
+    few |= {"camera_poses": out["camera_poses"][good], "metric": np.ones(())}
     batch = {name: torch.from_numpy(value)[None] for name, value in few.items()}
-    scale = float(given._replace(values=values).scale_of(batch))
+    scale = float(given._replace(values=values).select(good).scale_of(batch))
     out["camera_poses"][:, :3, 3] *= scale
     for name in out.keys() & {"local_points", "points"}:
         out[name] *= scale

@@ -5,6 +5,7 @@ import torch
 from torch import Tensor
 
 from ..model import Pi3, as_arrays
+from ..nets.geometry import confident
 from ..nets.given import Given
 
 
@@ -28,3 +29,14 @@ def predict_scene(
     """`predict` for images (N, H, W, 3) uint8 of one scene, as arrays without its axis."""
     batch = torch.from_numpy(images).to(model.device).movedim(-1, 1)[None]
     return as_arrays(predict(model, batch.float() / 255, dtype, given))
+
+
+def finite_views(out: dict[str, np.ndarray]) -> np.ndarray:
+    """Which views (N,) have a finite pose and confidence, and finite points where confident."""
+    is_finite = np.isfinite(out["camera_poses"]).all((1, 2))
+    for view, points in enumerate(out["local_points"]):  # all at once take much memory
+        if "conf" in out:
+            is_finite[view] &= not np.isnan(out["conf"][view]).any()
+            points = points[confident(torch.tensor(out["conf"][view])).numpy()]
+        is_finite[view] &= np.isfinite(points).all()
+    return is_finite

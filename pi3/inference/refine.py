@@ -26,6 +26,7 @@ from . import camera_model
 from .bundle import Cameras, Sights, errors_of, join_views, parallax
 from .lenses import NOISE, Known, fit_intrinsics, intrinsics_of, lenses_of, medians, numbered
 from .lenses import plain_lenses, simplest, sure_points, with_intrinsics, with_known
+from .network import finite_views
 
 PIXELS = 307_200  # of the images in which SIFT looks, at most
 FEATURES = 2000  # of an image, at most
@@ -59,6 +60,8 @@ def refine(
     on their rays, and "matched" (N,), false for views that share no point with another one and keep
     the network's pose.
     """
+    if not finite_views(out).all():  # the failure must stay visible
+        return out
     points = np.stack(list(sure_points(out)))
     views = len(points)
     unit = float(np.nanmedian(points[..., 2]))

@@ -50,8 +50,15 @@ def of_run(
             "mask_prob": reader.mask_prob,
         }
         table |= {} if published else {"published": False}
+        if not (saved and saved.resumes and saved.record.first_format < 10):  # as it began
+            table["without_edges"] = True
         found.setdefault("table", []).append(table)
     return found
+
+
+def leaves_out_edges(stored: dict[str, Any]) -> bool:
+    """Whether a run validates without the labels at depth edges, as those begun since 0.16 do."""
+    return any("without_edges" in table for table in stored.get("table", []))
 
 
 def of_model(model: object) -> dict[str, Any]:

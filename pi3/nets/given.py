@@ -28,9 +28,13 @@ class Given(NamedTuple):
     keeps_unit: bool = True  # the output gets it
 
     def part(self, start: int, stop: int) -> "Given":
+        """That of consecutive views."""
+        return self.select(slice(start, stop))
+
+    def select(self, views: list[int] | slice) -> "Given":
         """That of some of the views."""
-        values = {name: value[:, start:stop] for name, value in self.values.items()}
-        masks = {name: mask[:, start:stop] for name, mask in self.masks.items()}
+        values = {name: value[:, views] for name, value in self.values.items()}
+        masks = {name: mask[:, views] for name, mask in self.masks.items()}
         return self._replace(values=values, masks=masks)
 
     def conditions(self, device: torch.device) -> Conditions | None:

@@ -33,9 +33,11 @@ from common.files.disk import safe_join
 from common.files.results import check_results
 from common.files.storage import read_json
 from common.images import read_image
+from common.runtime.errors import NOT_FINITE
 
 from ..augment import nearest
 from ..eval import PAIRS, predict_scene, report, score_all
+from ..inference.network import finite_views
 from ..metrics import pose_accuracy, relative_pose_errors
 from ..model import PATCH, Pi3
 from ..weights import file_of, load_model
@@ -97,6 +99,9 @@ def score_scene(
     size = input_size(images[0].shape, side)
     views = [Image.fromarray(image).resize(size, Image.Resampling.BICUBIC) for image in images]
     out = predict_scene(model, np.stack(views), dtype)
+    failed = {} if finite_views(out).all() else {"failed": NOT_FINITE}
+    if failed:  # clipping would turn infinity into a depth
+        out = {name: np.full_like(value, np.nan) for name, value in out.items()}
 
     cam_from_world = np.tile(np.eye(4), (len(numbers), 1, 1))
     cam_from_world[:, :3] = read_npz(folder / "cameras.npz", "extrinsics")[numbers]
@@ -108,7 +113,7 @@ def score_scene(
         raise ValueError(f"{folder}: no ground-truth depth between {NEAREST} and {FARTHEST} m")
     delta, abs_rel = np.mean(errors, 0).tolist()
     angles = {name: values.tolist() for name, values in pairs}
-    return angles | {"delta": 100 * delta, "AbsRel": abs_rel}
+    return angles | {"delta": 100 * delta, "AbsRel": abs_rel} | failed
 
 
 def summary(rows: list[dict]) -> dict[str, float]:

@@ -24,7 +24,7 @@ from common.state import TrainState
 from ..dataset import Mixture
 from ..eval import predict_scene, read_views, sample_scores, summary
 from ..inference.refine import refine
-from ..inference.settings import validation_size
+from ..inference.settings import leaves_out_edges, validation_size
 from ..readers import Reader
 from ..weights import stored_arguments
 
@@ -64,6 +64,7 @@ def _score(
     model: Any = state.model
     pixels = _pixels(state, settings)
     published = all(table.get("published", True) for table in state.inference.get("table", []))
+    measures = published, leaves_out_edges(state.inference)
     samples, set_of, faults = {}, {}, []
     for number in range(count):
         set_name, reader = list(readers.items())[number % len(readers)]
@@ -84,9 +85,9 @@ def _score(
         with model.register_forward_pre_hook(_check_inputs, prepend=True, with_kwargs=True):
             out = predict_scene(model, truth["images"], state.dtype)
         images = (reader.read(item, frame).image for frame in frames)
-        alone[name] = sample_scores(out, truth, published)
+        alone[name] = sample_scores(out, truth, *measures)
         if settings.get("refine"):
-            refined[name] = sample_scores(refine(images, out, warn=None), truth, published)
+            refined[name] = sample_scores(refine(images, out, warn=None), truth, *measures)
     ways = [alone, refined] if settings.get("refine") else [alone]
     return [_result(rows, set_of) for rows in ways]
 

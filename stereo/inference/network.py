@@ -173,7 +173,8 @@ def predictor(
         more = {}
         if further and (inputs := further_inputs(model, further)):
             more["inputs"] = to_device(stack([inputs]), model.device)
-        disparity = match(model, left, right, steps, coarse_to_fine, suiting, dtype, **more).clip(0)
+        disparity = match(model, left, right, steps, coarse_to_fine, suiting, dtype, **more)
+        disparity = np.where(np.isfinite(disparity), disparity.clip(0), np.nan)
         return baselines.refine(left, right, disparity) if refined else disparity
 
     return run
