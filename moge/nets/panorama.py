@@ -5,6 +5,7 @@ phi cos theta, sin phi sin theta, cos phi), with z up.
 """
 
 import warnings
+from functools import partial
 from itertools import combinations
 
 import cv2
@@ -13,7 +14,7 @@ from scipy import sparse
 
 from .host import as_array
 
-_EDGE = 0.1  # a larger range of the log distance within 3 x 3 pixels is a depth edge
+_EDGE = 0.1  # a larger jump of the log distance between neighbouring pixels is a depth edge
 
 
 def aspect_fault(image: np.ndarray) -> str:
@@ -120,8 +121,14 @@ def merge_panorama(
     cosine = np.moveaxis(directions @ cameras[:, 2].T, -1, 0)
     weights = seen * (cosine - 0.7).clip(1e-3) ** 2  # almost 0 from 45 degrees on, a view's border
     mean = (weights * logs).sum(0) / weights.sum(0).clip(1e-9)
+
+    # Views that disagree in shape are bent to that mean, or each edge would show a step beside it
+    is_edge = at_edge.any(0)
+    blur = partial(cv2.blur, ksize=(width // 128 * 2 + 3,) * 2)
+    for log, counts in zip(logs, (seen & ~is_edge).astype(np.float32), strict=True):
+        log += blur(counts * (mean - log)) / (blur(counts) + 1e-3)
     central = np.take_along_axis(logs, weights.argmax(0)[None], 0)[0]
-    return np.exp(np.where(at_edge.any(0), central, mean)), seen.any(0)
+    return np.exp(np.where(is_edge, central, mean)), seen.any(0)
 
 
 def _project(distance: np.ndarray, mask: np.ndarray, place: np.ndarray) -> tuple:
@@ -134,8 +141,9 @@ def _project(distance: np.ndarray, mask: np.ndarray, place: np.ndarray) -> tuple
     y = v * distance.shape[0] - 0.5
     at = lambda values, how: cv2.remap(values, x, y, how, borderMode=cv2.BORDER_REPLICATE)
     log = np.log(np.where(mask, distance, 1)).astype(np.float32)
-    spread = lambda values: cv2.morphologyEx(values, cv2.MORPH_GRADIENT, np.ones((3, 3)))
-    edges = (spread(log) > _EDGE) | spread(mask.astype(np.uint8))
+    window = np.ones((3, 3), np.uint8)
+    jumps = np.abs(cv2.dilate(log, window) + cv2.erode(log, window) - 2 * log)  # 0 on a slope
+    edges = (jumps > _EDGE) | cv2.dilate((~mask).astype(np.uint8), window)
 
     inside = (z > 0) & (u >= 0) & (u <= 1) & (v >= 0) & (v <= 1)
     seen = inside & (at(mask.astype(np.uint8), cv2.INTER_NEAREST) > 0)
