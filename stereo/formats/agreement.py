@@ -119,15 +119,16 @@ def find_points(left: np.ndarray, right: np.ndarray, width: int = WIDTH) -> Poin
 
 def alike(left: np.ndarray, right: np.ndarray, distinct: float = 0.0) -> np.ndarray:
     """Rows (N, 2) of features (n, 128) and their nearest ones, where the second nearest is much
-    farther, and at least `distinct` away.
+    farther. distinct: neither feature of a match may have two candidates within this distance.
     """
     squares = np.square(left).sum(1)[:, None] + np.square(right).sum(1) - 2 * left @ right.T
     rows = np.arange(len(left))
     nearest = squares.argmin(1)
     least = squares[rows, nearest]
+    is_repeated = squares < distinct**2
+    is_unique = (is_repeated.sum(1) < 2) & (is_repeated.sum(0)[nearest] < 2)
     squares[rows, nearest] = np.inf
-    second = squares.min(1)
-    return np.column_stack([rows, nearest])[(least < 0.7**2 * second) & (second >= distinct**2)]
+    return np.column_stack([rows, nearest])[(least < 0.7**2 * squares.min(1)) & is_unique]
 
 
 def off_rows(
