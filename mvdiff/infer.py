@@ -74,7 +74,7 @@ def main() -> None:
         outputs = _check_outputs(args, folder, files)
 
     # Read, predict and write
-    failed, without_mesh = [], []
+    failed, not_finite, without_mesh = [], [], []
     weights = unet_file(args.unet or folders_of(args.checkpoint)["unet"])
     ignored = _NOT_IN_ORIGIN
     if args.condition_view == "front":  # as in the digests of versions without this option
@@ -89,8 +89,9 @@ def main() -> None:
             if images.isfinite().all():
                 _write(args, outputs, item, condition, images, without_mesh)
             else:
-                failed.append(outputs.with_earlier(item, f"{files[name]}: {NOT_FINITE}"))
+                not_finite.append(outputs.with_earlier(item, f"{files[name]}: {NOT_FINITE}"))
 
+    failed += not_finite  # only now: `_read` gives no seed to the images in `failed`
     if len(failed) == len(files):
         raise ValueError(failed[0])
     advise(args.unet or args.checkpoint, QUALITY, NETWORKS[0])

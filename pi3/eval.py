@@ -265,7 +265,7 @@ def summary(rows: list[dict]) -> dict[str, float]:
         if f"{method}rotation" in rows[0]:
             result |= _pose_summary(rows, method)
     names = {name for row in rows for name in row if name.removeprefix("sift_") not in PAIRS}
-    for name in sorted(names - {"has_baseline", "failed"}):
+    for name in sorted(names - {"has_baseline", "failed", "refined"}):
         known = [row for row in rows if name in row]
         if name == "point_error":  # which is NaN for a scene without depth, too
             known = [row for row in known if "failed" in row or not np.isnan(row[name])]
@@ -437,9 +437,11 @@ def read_views(
         moved = frame.intrinsics - np.array([[0, 0, left], [0, 0, top], [0, 0, 0]])
         intrinsics = scale_intrinsics(moved, size[0] / (right - left), size[1] / (bottom - top))
         image = Image.fromarray(frame.image).resize(size, Image.Resampling.LANCZOS, seen)
+        # The published resizing takes labels half a pixel off, which matters on a distant road
+        centred = cv2.resize(maps[-1], size, interpolation=cv2.INTER_NEAREST_EXACT)
         view = {
             "images": np.array(image),
-            "depth": resize_depth(depth, depth.shape, seen, size),
+            "depth": resize_depth(depth, depth.shape, seen, size) if published else centred,
             "intrinsics": intrinsics.astype(np.float32),
             "poses": frame.pose,
         }

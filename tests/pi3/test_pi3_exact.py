@@ -491,10 +491,10 @@ def test_scores_at_the_size_of_the_labels(labels, score):
 def test_scores_of_a_network_that_sees_smaller_images(labels, score, tmp_path):
     """Labels and predictions are then up to half a pixel apart. At a silhouette that pairs a pole
     with the hills, which must decide neither a fit nor a mean. On the road it leaves 1 % of the
-    depth, and at this size 3 % of the points' spread even without any fit.
+    depth.
     """
     scores = score(labels, (384, 216), (224, 126), "--pictures", tmp_path / "pictures")
-    limits = {"point_error": 0.05, "acc": 0.4, "comp": 0.4, "log_rmse": 0.1}
+    limits = {"point_error": 0.03, "acc": 0.2, "comp": 0.2, "log_rmse": 0.1}
     assert not above(scores, **limits, abs_rel=0.015, metric_abs_rel=0.015)
     assert min(scores["delta1"], scores["metric_delta1"]) > 0.99
     assert files_in(tmp_path / "pictures") == {"drive_depth.png", "drive_map.png"}
