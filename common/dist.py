@@ -33,7 +33,7 @@ from .runtime.errors import Failure, caught, forget_tracebacks, reason_of, tell
 from .runtime.gpu import check_gpu, configure_allocator, keeping_switches, named_device, set_tf32
 from .runtime.ranks import rank, world_size
 from .runtime.rendezvous import group_options, join
-from .runtime.stop_signals import INTERRUPTED
+from .runtime.stop_signals import INTERRUPTED, exit_interrupted
 
 _OPTIONAL: list[Callable] = []  # an entry for each open `optional` block
 # Variables in which launchers other than torchrun give their number of tasks
@@ -42,7 +42,7 @@ LAUNCHERS = {"SLURM_STEP_NUM_TASKS": "srun", "OMPI_COMM_WORLD_SIZE": "mpirun"}
 
 def run(main: Callable[[], None]) -> None:
     """Run a script's main() as a `command`. A user's mistake ends it with one line and exit code 2,
-    and Ctrl-C ends a training with 130.
+    and Ctrl-C ends a training as `exit_interrupted` says.
     """
     system.print_any_letter()
     script = scope.Command(main, _is_the_program(main))
@@ -55,7 +55,7 @@ def run(main: Callable[[], None]) -> None:
         if not script.was_interrupted:  # otherwise the run has saved, and said so
             with suppress(OSError):  # the terminal may be closed
                 print(INTERRUPTED, file=sys.stderr, flush=True)
-        sys.exit(130)
+        exit_interrupted(script)
 
 
 def command(main: Callable[..., Any]) -> Callable[..., Any]:

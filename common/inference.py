@@ -15,7 +15,9 @@ import torch
 
 from . import dist
 from .files.outputs import Item, Outputs
+from .runtime import scope
 from .runtime.bars import progress_bar
+from .runtime.stop_signals import exit_interrupted
 
 T = TypeVar("T")
 
@@ -49,7 +51,7 @@ def interruptible(line: str) -> Iterator[None]:
         yield
     except KeyboardInterrupt as error:  # `naming_earlier` may have given it a message
         print(f"interrupted: {line}{error}", file=sys.stderr, flush=True)
-        sys.exit(130)
+        exit_interrupted(scope.current())
     finally:
         signal.signal(signal.SIGTERM, before)
 

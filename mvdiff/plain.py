@@ -677,7 +677,9 @@ def _exit_interrupted(path: Path) -> None:
     saved = torch.load(path, "cpu", weights_only=True, mmap=True) if path.exists() else {}
     resume = f"step {saved.get('step')} is saved: run the same command to resume"
     _print(f"plain.py: interrupted; {resume if saved else 'no step is saved yet'}")
-    sys.exit(130)
+    if not sys.flags.inspect:
+        sys.excepthook = lambda *_: None  # no traceback
+    raise KeyboardInterrupt  # unlike an exit code, this stops a shell script too
 
 
 # ------------------------------------------------------------------------ checkpoint and log

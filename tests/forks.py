@@ -192,6 +192,9 @@ def to_the_end(work) -> None:
         code = end.code if isinstance(end.code, int) else int(end.code is not None)
         if isinstance(end.code, str):
             print(end.code, file=sys.stderr)
+    except KeyboardInterrupt:
+        sys.excepthook(*sys.exc_info())
+        code = 130  # as a shell reports it
     except BaseException:
         traceback.print_exc()
         code = 1

@@ -1,11 +1,15 @@
 """How a training hears SIGTERM and Ctrl-C, so that it can save before it ends."""
 
+import multiprocessing
 import os
 import signal
+import sys
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from multiprocessing.util import register_after_fork
 from types import FrameType
+from typing import NoReturn
 
 from . import scope, system
 
@@ -13,6 +17,7 @@ INTERRUPTED = (
     "interrupted: run the same command to resume from the last checkpoint, if there is one"
 )
 _SAVING = "Ctrl-C: saving within two steps; press it again to stop at once, without saving"
+_ECHO = 0.5  # seconds within which a wrapper such as `uv run` repeats a Ctrl-C
 _listening: list[scope.Command] = []
 
 
@@ -29,8 +34,10 @@ def listen(note: Callable[[int, FrameType | None], None], has_steps: Callable[[]
     _listening.append(command)
     scope.on_exit(_listening.pop)
     trainer = os.getpid()
+    pressed = 0.0
 
     def interrupt(number: int, frame: FrameType | None) -> None:
+        nonlocal pressed
         if os.getpid() != trainer:  # the worker of a DataLoader has inherited this handler
             return
         if not has_steps():
@@ -38,11 +45,14 @@ def listen(note: Callable[[int, FrameType | None], None], has_steps: Callable[[]
         if "TORCHELASTIC_RUN_ID" in os.environ:  # torchrun repeats a signal that all have received
             note(number, frame)
         elif not command.was_interrupted:
+            pressed = time.monotonic()
             note(number, frame)
             _say(_SAVING)
+        elif time.monotonic() - pressed < _ECHO:
+            return
         elif command.owns_process:  # a regular exit would wait for the checkpoint being written
             _say(INTERRUPTED)
-            os._exit(130)
+            _die_at_once()
         else:
             command.was_interrupted = False
             raise KeyboardInterrupt
@@ -50,6 +60,24 @@ def listen(note: Callable[[int, FrameType | None], None], has_steps: Callable[[]
 
     if signal.getsignal(signal.SIGINT) is signal.default_int_handler:  # not a program's own
         scope.set_handler(signal.SIGINT, interrupt)
+
+
+def exit_interrupted(command: scope.Command | None) -> NoReturn:
+    """End a command after Ctrl-C, without a traceback. A script dies of SIGINT, because only that
+    stops a shell script around it. Shells report 130, which is the exit code in other programs.
+    """
+    if command and command.owns_process:
+        sys.excepthook = lambda *_: None
+        raise KeyboardInterrupt
+    sys.exit(130)
+
+
+def _die_at_once() -> NoReturn:
+    for child in multiprocessing.active_children():  # they may ignore all other signals
+        child.kill()
+    signal.signal(signal.SIGINT, signal.SIG_DFL)
+    signal.raise_signal(signal.SIGINT)
+    os._exit(130)  # the first process of a container survives that signal
 
 
 def _say(line: str) -> None:

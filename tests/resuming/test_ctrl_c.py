@@ -1,8 +1,9 @@
-"""Ctrl-C saves a training and ends it with exit code 130. The scripts press it themselves, so that
-it comes at a known step.
+"""Ctrl-C saves a training and ends it by SIGINT, which shells and forks.py report as 130. The
+scripts press it themselves, so that it comes at a known step.
 """
 
 import re
+import signal
 
 import forks
 import pytest
@@ -35,6 +36,7 @@ from common import checkpoint as writing
 def write_file(path, value, write=writing.write_file):
     if os.environ["DISTURBED"] and path.name.startswith("00000003"):
         path.with_suffix(".tmp").write_bytes(b"half")
+        time.sleep(0.6)  # sooner, it would be the same press
         os.killpg(0, signal.SIGINT)
         time.sleep(1000)
     write(path, value)
@@ -117,7 +119,7 @@ def test_before_the_first_step_or_pressed_twice_it_ends_at_once(trainer, line, t
     code = f"""
         for _ in range({presses} * bool(os.environ["DISTURBED"])):
             send(signal.SIGINT)
-            time.sleep(0.1)
+            time.sleep(0.6)
         assert not os.environ["DISTURBED"]
     """
     trainer.before(line, code)
@@ -132,19 +134,63 @@ def test_before_the_first_step_or_pressed_twice_it_ends_at_once(trainer, line, t
 def test_pressed_again_during_a_slow_write_it_ends_at_once(trainer, tmp_path_factory):
     """Not forked, as the frames of forks.py would make it a guest, which waits for the write."""
     trainer.define(STUCK_WRITE)
-    trainer.disturb(1, "send(signal.SIGINT)")
+    trainer.define("from concurrent.futures import ProcessPoolExecutor")
+    pool = "pool = ProcessPoolExecutor(2, multiprocessing.get_context('fork'))"
+    trainer.disturb(1, f"{pool}\npool.submit(int).result()\nsend(signal.SIGINT)")
     trainer.replace(r"if due\(step, cfg\.save_every\)", "if step == 1 or state.guard.stopping:")
     trainer.replace(r"log\.step\(", "pass")  # which would read the signal a step earlier
     words = trainer.words("run", {"workers": 1})
     process = runs.start(*words, cwd=trainer.project, DISTURBED="1")
     try:
-        output, _ = process.communicate(timeout=300)  # the worker has to end too
+        output, _ = process.communicate(timeout=300)  # all workers have to end too
     finally:
         if process.poll() is None:
             forks.kill_all(process.pid)
-    assert process.returncode == 130 and "Traceback" not in output, output
+    assert process.returncode == -signal.SIGINT and "Traceback" not in output, output
     assert trainer.saved("run") == [1]
     assert_resumes(trainer, tmp_path_factory)
+
+
+@only("pi3")
+def test_a_press_that_a_wrapper_repeats_still_saves(trainer):
+    """The handler's clock stands still, so that the test does not depend on the machine's load."""
+    clock = "SimpleNamespace(monotonic=lambda: 1000.0)"
+    trainer.define("from types import SimpleNamespace\nfrom common.runtime import stop_signals")
+    presses = "for _ in range(2): signal.raise_signal(signal.SIGINT)"
+    trainer.disturb(1, f"stop_signals.time = {clock}\n{presses}")
+    assert_saved(trainer, trainer.run("run", disturbed=True, code=130))
+
+
+def dies_of_sigint(*words, **how) -> str:
+    """The output of a real Python. Only if that dies of SIGINT does a shell script stop."""
+    process = runs.start(*words, **how)
+    output, _ = process.communicate(timeout=300)
+    assert process.returncode == -signal.SIGINT and "Traceback" not in output, output
+    return output
+
+
+@pytest.mark.expensive
+@only("pi3")
+def test_after_saving_it_stops_a_shell_script(trainer):
+    trainer.define("signal.signal(signal.SIGINT, signal.default_int_handler)")
+    trainer.disturb(1, "send(signal.SIGINT)")
+    output = dies_of_sigint(*trainer.words("run"), cwd=trainer.project, DISTURBED="1")
+    assert_saved(trainer, output)
+
+
+INFERENCE = """
+from common import dist
+from common.inference import interruptible
+def main():
+    with interruptible("rerun"):
+        raise KeyboardInterrupt
+dist.run(main)
+"""
+
+
+@pytest.mark.expensive
+def test_inference_stops_a_shell_script_too():
+    assert "interrupted: rerun" in dies_of_sigint("-c", runs.QUICK_START + INFERENCE)
 
 
 # ------------------------------------------------------------------------------ torchrun
@@ -197,3 +243,12 @@ def test_plain_names_the_last_saved_step(name, tmp_path, tmp_path_factory):
 @only("moge")
 def test_plain_before_its_first_save(name, tmp_path, tmp_path_factory):
     assert not re.search(r"\d", interrupt_plain(name, 0, tmp_path, tmp_path_factory))
+
+
+@pytest.mark.expensive
+@only("moge")
+def test_plain_stops_a_shell_script(name, tmp_path, tmp_path_factory):
+    code = PRESS.format(0) + "signal.signal(signal.SIGINT, signal.default_int_handler)\n"
+    plain = test_plain.copy_alone(name, tmp_path, code)
+    data = test_plain.generated(tmp_path_factory, name)
+    assert "interrupted" in dies_of_sigint(plain, data, tmp_path / "out", "--tiny")
