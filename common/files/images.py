@@ -262,13 +262,17 @@ def series_of(path: str | Path) -> tuple[Path, str]:
     return Path(path).parent, re.sub(r"\d+", "#", Path(path).name)
 
 
-@partial(until_changed, size=16)
+@partial(until_changed, size=None)
 def _series_in(folder: Path) -> dict[str, list[str]]:
-    """{pattern: names} of a folder's files. Listed once: each may be a series of its own."""
+    """{pattern: eight names} of a folder's files. Listed once: each may be a series of its own."""
     series = {}
     for name in storage.list_files(folder):
         series.setdefault(series_of(name)[1], []).append(name)
-    return series
+    return {pattern: _eight_of(names) for pattern, names in series.items()}
+
+
+def _eight_of(names: list[str]) -> list[str]:
+    return names[:: -(-len(names) // 8) or 1]
 
 
 def _sampled_files(folder: Path, pattern: str) -> list[Path]:
@@ -276,7 +280,7 @@ def _sampled_files(folder: Path, pattern: str) -> list[Path]:
     names = _series_in(folder).get(pattern)
     if names is None:  # a training lists a folder only once, and these files are newer
         names = [name for name in storage.list_files(folder) if series_of(name)[1] == pattern]
-    return [folder / name for name in names[:: -(-len(names) // 8) or 1]]
+    return [folder / name for name in _eight_of(names)]
 
 
 def samples_of(folder: Path, pattern: str) -> Iterator[np.ndarray]:

@@ -1,6 +1,8 @@
 """Files of tensors, mapped into memory where possible: see mapping.py, which needs no torch."""
 
 import json
+import zipfile
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +17,10 @@ from .outputs import replacing
 
 def load_torch(path: str | Path) -> Any:
     """What torch.save has written, on the CPU."""
+    with suppress(zipfile.BadZipFile), zipfile.ZipFile(path) as archive:
+        is_compressed = any(entry.compress_type for entry in archive.infolist())
+        if is_compressed:  # zipped again: mapping would take the compressed bytes as values
+            return pickled.load(path)
     return mapped_or_read(lambda: pickled.load(path, mmap=True), lambda: pickled.load(path))
 
 

@@ -307,6 +307,15 @@ def test_a_series_shares_one_range_which_follows_new_frames(tmp_path):
     assert [read_image(it).max() for it in (bright, dark, other, dark)] == [255, 63, 255, 63]
 
 
+def test_shuffled_reads_from_many_folders_list_none_of_them_again(tmp_path):
+    paths = [write(tmp_path / str(n) / "0.png", ramp(0, 4095)) for n in range(20)]
+    for path in paths:
+        read_image(path)
+    with mock.patch.object(storage, "list_files", wraps=storage.list_files) as listing:
+        assert {read_image(path).max() for path in paths} == {255}
+    assert listing.call_count == 0
+
+
 def test_a_training_measures_a_series_once(tmp_path):
     paths = [write(tmp_path / f"{n}.png", ramp(0, 4095 if n == 0 else 1023)) for n in range(12)]
     with training():

@@ -2,6 +2,7 @@
 
 import json
 import sys
+import zipfile
 from functools import cache
 from importlib import import_module
 
@@ -11,6 +12,7 @@ from repetitions import one_of
 from runs import ROOT
 from torch import nn
 
+from common.files.mapped import load_torch
 from common.weights import fit_weights, read_weights, write_small
 from common.zoo import hub
 from common.zoo.find import find_weights
@@ -176,3 +178,15 @@ def test_small_weights_keep_their_settings_and_always_have_the_same_bytes(tmp_pa
     assert len(written) == 1 and read_weights(path)[1]["inference"] == {"iters": 8}
     write_small(tmp_path / "a.pt", path, inference={"refine": True})
     assert read_weights(path)[1] == {"config": {"ä": 1}, "inference": {"refine": True}}
+
+
+def test_a_file_that_was_zipped_again_with_compression_loads_exactly(tmp_path):
+    weights = {"a": torch.arange(1000.0), "b": torch.rand(5000)}
+    torch.save(weights, tmp_path / "saved.pt")
+    with (
+        zipfile.ZipFile(tmp_path / "saved.pt") as old,
+        zipfile.ZipFile(tmp_path / "zipped.pt", "w", zipfile.ZIP_DEFLATED) as new,
+    ):
+        for name in old.namelist():
+            new.writestr(name, old.read(name))
+    torch.testing.assert_close(load_torch(tmp_path / "zipped.pt"), weights, rtol=0, atol=0)
