@@ -180,11 +180,17 @@ class Validation:
         finally:
             for module in training:
                 module.training = True
-            for name, value in self.model.state_dict().items() if own else ():
+            for name, value in self._shards().items() if own else ():
                 value.copy_(own[name])
 
+    def _shards(self) -> dict[str, Tensor]:
+        """The model's tensors; with FSDP, this rank's parts of them."""
+        tensors: dict[str, Any] = self.model.state_dict()
+        return {name: it.to_local() if dist.is_split(it) else it for name, it in tensors.items()}
+
     def _weights(self) -> dict[str, Tensor]:
-        return {name: value.clone() for name, value in self.model.state_dict().items()}
+        """A copy of `_shards` in host memory: the GPU may have no room for one."""
+        return {name: value.to("cpu", copy=True) for name, value in self._shards().items()}
 
     def _load(self, path: Path) -> None:
         """Give the model the weights in a file, which only the first rank's machine may have."""
@@ -452,7 +458,7 @@ class Validation:
         for _ in range(BLENDS):
             # Near the first weights, what is lost grows with the square of the way
             share *= 0.95 * math.sqrt(self.progress.allowed / lost)
-            for name, value in self.model.state_dict().items():
+            for name, value in self._shards().items():
                 value.copy_(last[name])
                 # Of LoRA's product B A, which begins with 0, only B changes in proportion
                 if value.is_floating_point() and not name.endswith(A):
