@@ -1,11 +1,11 @@
 # make demo: install, run the five small models, and fine-tune one on RGB-D images.
-# make smoke: a short check. make test: set up and run the tests, except slow ones and repetitions.
+# make smoke: a short check. make test: the cheap tests. make test-all: the expensive ones too.
 # make quick-lbm: those that concern one folder.
 # make check: this project's rules for its code and manual, which the other targets leave out.
 PYTHON ?= python3
 PY = .venv/bin/python
 
-.PHONY: demo check smoke constraints test-versions test test-repetitions test-long test-very-long test-blender test-windows test-slurm test-official quick quick-common fuzz stress lint bench gpu
+.PHONY: demo check smoke constraints test-versions test test-rest test-all test-repetitions test-long test-very-long test-blender test-windows test-slurm test-official quick quick-common fuzz stress lint bench gpu
 
 # For speed, glibc keeps freed memory, and Python keeps its bytecode even where the environment forbids it.
 KEEP = PYTHONDONTWRITEBYTECODE= MALLOC_MMAP_THRESHOLD_=1073741824 MALLOC_TRIM_THRESHOLD_=4294967296 MALLOC_TOP_PAD_=67108864
@@ -69,11 +69,17 @@ smoke: .venv/ready
 	$(PYTEST) $(SMOKE)
 
 test: .venv/ready
-	$(PYTEST) -m "not slow and not repetition and not rule"
+	$(PYTEST) -m "not slow and not rule and not (expensive or repetition)"
 
-# The same tests with the other trainers, released versions and variants
-test-repetitions: .venv/ready
-	$(PYTEST) -m "not slow and repetition and not rule"
+# The expensive tests, and repetitions with the other trainers, released versions and variants
+test-rest: .venv/ready
+	$(PYTEST) -m "not slow and not rule and (expensive or repetition)"
+
+test-all: .venv/ready
+	$(PYTEST) -m "not slow and not rule"
+
+# The former name of test-rest
+test-repetitions: test-rest
 
 # The smoke tests on the lower bounds of requirements.txt, and on the newest releases.
 # A Python is a version, which uv finds or downloads, or the path of an interpreter.

@@ -1,6 +1,6 @@
 """Cases that repeat a test with another trainer, version or variant.
 
-`make test` leaves them out, and `make test-repetitions` runs them; `.ci/run` runs both.
+`make test` leaves them out, and `make test-rest` runs them, together with the `expensive` tests.
 """
 
 import pytest

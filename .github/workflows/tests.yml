@@ -11,7 +11,7 @@ permissions:
   contents: read
 
 jobs:
-  smoke:
+  test:
     if: github.event_name == 'push' || github.event_name == 'pull_request'
     runs-on: ubuntu-latest
     timeout-minutes: 30
@@ -24,7 +24,7 @@ jobs:
           python-version: "3.11"
       - run: make lint
       - run: make check
-      - run: make smoke
+      - run: make test
 
   weekly:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
@@ -34,7 +34,7 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - command: make test test-repetitions
+          - command: make test-all
           - command: make test-versions
           - command: make test-official
     steps:

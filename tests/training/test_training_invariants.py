@@ -42,7 +42,7 @@ from mvdiff.nets.camera import camera_angles, camera_vectors
 TRAIN = [name for name, loop in LOOPS.items() if not loop.is_plain]
 WITH_EMA = [name for name, loop in LOOPS.items() if loop.ema]
 BY_EPOCHS = [name for name in TRAIN if name != "pi3.train"]  # the others draw with replacement
-# `make test` leaves the slower runs to `make test-repetitions`
+# `make test` leaves the slower runs to `make test-rest`
 SLOWER = ("stereo.train", "stereo.plain", "mvdiff.train")
 STEPPED = all_but(LOOPS, *SLOWER)
 
