@@ -199,7 +199,7 @@ total_batch_size: null               # maximum images per optimizer step across 
 lr: 5.0e-5                           # peak AdamW learning rate, with cosine decay to lr / 100000
 encoder_lr: 5.0e-6                   # encoder learning rate; requires freeze_encoder: false
 weight_decay: 0.05                   # not applied to biases and other 1-D parameters
-betas: [0.9, 0.999]
+betas: [0.9, 0.999]                  # as in the published runs: the official config says 0.95, but its trainer never passes that to AdamW
 cycle_momentum: true                 # vary beta1 from 0.85 to 0.95 instead of using betas[0], as in the published runs
 grad_clip: 1.0                       # maximum global gradient norm; 0: no clipping
 clip_loss: 10.0                      # batches with a larger loss contribute no gradient; raise this if you raise the weights in `loss`
