@@ -82,9 +82,10 @@ def _probe_step(step, state: TrainState, probe: Probe) -> Probe:
     probe.hold(state.model.state_dict().values())
     for moments in state.optimizer.state.values():
         probe.hold(moments.values())
-    for network in (state.ema, state.teacher):
-        if network is not None:
-            probe.hold(network.state_dict().values())
+    frozen = getattr(step, "keywords", {}).get("frozen")  # mvdiff's autoencoder and CLIP
+    for network in (state.ema, state.teacher, frozen):
+        if network is not None:  # the state_dict of a copy of fake tensors has other storages
+            probe.hold([*network.parameters(), *network.buffers()])
 
     def before_update(*_) -> None:
         probe.peak_of_passes = probe.peak
