@@ -489,6 +489,8 @@ class Validation:
         self.log.stop_clock()
         for line in ["", *report.lines()]:
             self.log.text(line)
+        if progress.best is None and any("failed" in it["own"] for it in progress.scores.values()):
+            self.log.text("WARNING: there are no best weights: all have failed in the validation")
         self.save(report.verdict())
         self.log.markdown(last, "val/result", "\n".join(["```", *report.lines(), "```"]))
         shown = [min(self.progress.scores), self.progress.best or 0, last]

@@ -85,7 +85,7 @@ def main() -> None:
         try:
             _predict(model, dtype, args, video, queries, found, results)
         except BaseException as error:
-            results.write_unfinished(found.result())
+            results.write_unfinished(found.result(), isinstance(error, NotFinite))
             if isinstance(error, Exception) and is_exhausted(error):
                 raise ValueError(f"not enough memory for {len(queries)} points: {_FEWER}") from None
             raise

@@ -443,6 +443,8 @@ def validate(method: Method, sets: list[dict], cfg, device: torch.device, drawn:
 
 def validation_note(sets: list[dict], cfg, device: torch.device) -> str:
     """A line with the options under which eval.py gives the scores of `validate`; "" for none."""
+    if any(it["width"] and not (it.get("without_edges") or it["published"]) for it in sets):
+        return "eval.py leaves out labels at depth edges, which this run's validation counts"
     options = {entry["name"]: _options_of(entry, cfg.val.images, device) for entry in sets}
     if not any(options.values()):
         return ""

@@ -89,6 +89,7 @@ class _Work:
     frame_bytes: int = 0  # of all of them
     lines: list[str] = field(default_factory=list)  # to print
     faults: list[str] = field(default_factory=list)
+    gaps: list[str] = field(default_factory=list)  # faults despite which its results are written
     arrays: dict = field(default_factory=dict)  # image, visible, out, mirrored; then scene
     resized: str = ""  # words about that
     is_shown: bool = False  # in TensorBoard
@@ -131,7 +132,7 @@ def main() -> None:
             for line in done.lines:
                 tqdm.write(unstaged(line))
             results, item = done.outputs[-1]
-            failed += [results.with_earlier(item, fault) for fault in done.faults]
+            failed += [results.with_earlier(item, fault) for fault in done.faults] + done.gaps
             if "scene" in done.arrays:
                 scenes[done.name] = done.arrays["scene"]
 
@@ -407,9 +408,9 @@ def _run_video(args: argparse.Namespace, infer: partial, most: float, work: _Wor
     folder = args.out / work.name
     results, item = work.outputs[-1]
     resize = partial(shrink, longest=args.resize, most=most)
+    is_finished = (folder / "times.npy").exists()
     has_frames = any(folder.glob(FRAMES)) or (folder / _UNFINISHED).exists()
-    # Frames that fail are left out, unless that would replace a finished result
-    failed = None if (folder / "times.npy").exists() and not args.overwrite else []
+    failed = None if is_finished else []  # failed frames are left out, but replace no result
     with work.noting(args.num_tokens), results.staging(item) as stage:
         new = stage / work.name
         write = partial(write_video, new, work.path, infer, resize, args.fov_x, args.maps)
@@ -417,15 +418,16 @@ def _run_video(args: argparse.Namespace, infer: partial, most: float, work: _Wor
         if not args.maps:
             text = write(bool(results.progress(work.frames)), depth_folder=folder / "depth")
             results.remove(work.frames)
-        elif results.progress(work.frames) or not has_frames:
+        elif results.progress(work.frames) or not (has_frames or is_finished):
             text = _write_frames(results, work.frames, write)
         else:
             text = _replace_frames(results, work, write)
         work.lines += keep_other_fov(folder, new, is_video=True)
         work.lines.append(f"{folder}: {text}")
-    if failed:
+    if failed and not work.faults:
+        results.forget_job(item)  # so that the same command does not skip it as done
         frames = f"no depth for {plural(len(failed), 'frame')}, first {failed[0]}"
-        work.faults.append(str(NotFinite(f"{work.path}: {frames}")))
+        work.gaps.append(str(NotFinite(f"{work.path}: {frames}")))
     return work
 
 

@@ -103,16 +103,20 @@ class Results:
         self.outputs.remove(_UNFINISHED)
         print(unstaged("\n".join(lines)))
 
-    def write_unfinished(self, found: dict[str, np.ndarray]) -> None:
-        """Save the frames that were tracked before an interruption."""
+    def write_unfinished(self, found: dict[str, np.ndarray], has_failed: bool = False) -> None:
+        """Save the frames that were tracked before an interruption. has_failed: they have NaN, and
+        so replace no tracks.npz, not even an unfinished one.
+        """
         count = len(found["tracks"])
         if count:
             print(f"stopped after {count} of {self.video.length} frames: saving their tracks")
-            self._rescue(found | {"unfinished": np.array(True)})
+            self._rescue(found | {"unfinished": np.array(True)}, has_failed)
 
-    def _rescue(self, found: dict[str, np.ndarray]) -> None:
+    def _rescue(self, found: dict[str, np.ndarray], has_failed: bool = False) -> None:
         """Write the tracks alone; under another name if tracks.npz is a finished result."""
         item = self.item if self._finished_frames() is None else _UNFINISHED
+        if has_failed and (self.args.out / "tracks.npz").exists():
+            item = _UNFINISHED
         with self.outputs.staging(item) as stage:
             line = self._write_arrays(stage / item.files[0], found)
         print(unstaged(line), flush=True)

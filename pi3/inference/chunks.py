@@ -56,6 +56,9 @@ def predict_parts(
         is_finite = finite_views(out)[len(shared) :]
         good += new[is_finite].tolist()
         if shared and is_finite.any():
+            if shared[-1] + 1 < new[0]:
+                gap = f"images {shared[-1] + 1} to {new[0] - 1} have no prediction"
+                print(f"WARNING: {gap}, so the later ones may be misplaced")
             _align(out, {name: value[shared] for name, value in merged.items()}, start)
         if not with_points:
             out.pop("global_points", None)
@@ -72,11 +75,10 @@ def predict_parts(
 
 
 def _to_given_unit(out: dict[str, np.ndarray], given: Given, good: list[int]) -> None:
-    """Scale a joined result to the given unit, by the `good` views and a million depths at most."""
+    """Scale a joined result to the given unit, by at most 4 million pixels of the `good` views."""
     values = dict(given.values)
-    step = 1
+    step = 1 + math.isqrt(out["local_points"][..., 2].size // 4_000_000)
     if "depths" in values:
-        step += math.isqrt(int(values["depths"].count_nonzero()) // 1_000_000)
         values["depths"] = values["depths"][:, :, ::step, ::step]
     few = {name: out[name][good, ::step, ::step] for name in out.keys() & {"local_points", "conf"}}
     few |= {"camera_poses": out["camera_poses"][good], "metric": np.ones(())}

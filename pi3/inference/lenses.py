@@ -19,6 +19,7 @@ Known = Sequence[np.ndarray | None] | np.ndarray | None  # intrinsics (3, 3) or 
 # Differences between lenses are a network's noise up to this multiple of its `misfit`. The lenses
 # of `base` for a portrait differ from a plain one by about 5 times its misfit.
 NOISE = 10
+NO_CAMERA = 1000  # a larger misfit, or NaN, means that the points fit none, as if they are constant
 _LEAST_GAIN = 1e-3  # in misfit, for which the principal point leaves the centre
 
 

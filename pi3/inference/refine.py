@@ -24,8 +24,8 @@ from ..nets.geometry import Window, intrinsics_from_points, window
 from ..nets.host import as_array
 from . import camera_model
 from .bundle import Cameras, Sights, errors_of, join_views, parallax
-from .lenses import NOISE, Known, fit_intrinsics, intrinsics_of, lenses_of, medians, numbered
-from .lenses import plain_lenses, simplest, sure_points, with_intrinsics, with_known
+from .lenses import NO_CAMERA, NOISE, Known, fit_intrinsics, intrinsics_of, lenses_of, medians
+from .lenses import numbered, plain_lenses, simplest, sure_points, with_intrinsics, with_known
 from .network import finite_views
 
 PIXELS = 307_200  # of the images in which SIFT looks, at most
@@ -84,6 +84,8 @@ def refine(
     poses[:, :3, 3] /= unit
 
     own, misfit = fit_intrinsics(points)
+    if not np.mean(misfit) < NO_CAMERA:
+        return out
     own, is_known = with_known(own, intrinsics)
     own = lenses_of(own, grid, size)
     pairs = zip(camera_ids, is_known, strict=True)

@@ -17,7 +17,7 @@ from common.inference import progress
 from ..draw import depth_limits, top_down
 from ..nets.edges import point_normals
 from .chunks import world_points
-from .lenses import fit_intrinsics, sure_points
+from .lenses import NO_CAMERA, fit_intrinsics, sure_points
 
 PICTURES = ("overview.jpg", "cameras.png")  # that infer.py writes beside cameras.npz
 
@@ -88,7 +88,7 @@ def write_scene(
 
 def _tell_misfit(misfit: float) -> None:
     """Say so if cameras.npz cannot hold the network's points, as they fit no pinhole camera."""
-    if not misfit < 1000:  # also NaN, as for a constant output
+    if not misfit < NO_CAMERA:
         raise ValueError("the predicted points fit no camera: check the weights")
     if misfit >= 0.01:
         fault = (

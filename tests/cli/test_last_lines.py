@@ -21,7 +21,7 @@ def training(name: str, workspace, tmp_path_factory) -> list:
 def printed_command(name: str, output: str) -> list[str]:
     """The words after `python`, with the input filled in."""
     (line,) = [line for line in output.splitlines() if line.startswith("Next:    python ")]
-    inputs = INFERENCE[name].format(demo=ROOT / "demo")
+    inputs = INFERENCE[name].format(demo=shlex.quote(str(ROOT / "demo")))
     return shlex.split(line.replace(f" {INPUTS.get(name, 'IMAGE')} ", f" {inputs} "))[2:]
 
 

@@ -230,6 +230,33 @@ def test_moge_keeps_the_other_frames_of_a_video(options, infer, networks, tmp_pa
             assert len(list(preview.decode(video=0))) >= 5
 
 
+def test_moge_does_not_resume_a_video_with_a_failed_frame_as_done(infer, networks, tmp_path):
+    images = frames(6)
+    images[3] = images[3] // 8
+    video = make_video(tmp_path / f"{NAMES[1]}.mp4", images)
+    photo = tmp_path / f"{NAMES[0]}.png"
+    photo.write_text("not an image yet")
+    networks.fail(is_chosen=lambda image: image.mean() < 0.2)
+    assert "earlier run" not in infer("moge", inputs=[video, photo], fails=True)
+    put(photo, images[0])
+    check_message(infer("moge", inputs=[video, photo], fails=True))
+    assert len(list((tmp_path / "out" / NAMES[1] / "depth").glob("*.npy"))) == 5
+
+
+def test_lbm_keeps_the_good_frames_of_an_earlier_failure(infer, networks, tmp_path):
+    networks.fail(0, frames=(5,))
+    infer("lbm", "--no-refine", "--no_video", fails=True)
+    networks.fail(0)
+    infer("lbm", "--no-refine", "--no_video", fails=True)
+    assert np.isfinite(np.load(tmp_path / "out/tracks.npz")["tracks"][:5]).all()
+
+
+def test_pi3_warns_when_it_joins_across_a_failed_chunk(infer, networks):
+    networks.fail(1)
+    said = infer("pi3", "--chunk", 3, "--overlap", 2, "--no-refine", fails=True)
+    assert lines_with(said, "WARNING", "3 to 3", "misplaced")
+
+
 def test_pi3_keeps_the_chunks_before_the_failure(infer, networks, tmp_path):
     video = make_video(tmp_path / f"{NAMES[1]}.mp4", frames(6))
     options = ("--interval", 1, "--chunk", 4, "--overlap", 2, "--no-refine")

@@ -290,13 +290,14 @@ def test_without_confident_pixels_all_are_used(confidence, tmp_path):
 
 
 @pytest.mark.parametrize("point", [(0.0, 0.0, 1.0), (0.3, -0.2, 1.0)])
-def test_constant_output_is_reported(point, tmp_path):
+@pytest.mark.parametrize("option", ["--no-refine", "--refine"])
+def test_constant_output_is_reported(point, option, tmp_path):
     drive = Drive(street.drive(2))
     model = drive.network()
     points = torch.tensor(point).repeat(1, 2, *GRID[::-1], 1)
     out = {"local_points": points, "points": points, "conf": points[..., 2:]}
     model.forward = lambda *_: out | {"camera_poses": torch.eye(4).repeat(1, 2, 1, 1)}
-    output = run("infer", model, drive.write(tmp_path), "--out", tmp_path / "out", code=2)
+    output = run("infer", model, drive.write(tmp_path), option, "--out", tmp_path / "out", code=2)
     assert "weights" in output.splitlines()[-1] and not (tmp_path / "out/cameras.npz").exists()
 
 

@@ -137,7 +137,7 @@ def check(
         run = f"workspace={place}/{name}"
         commands.append(["-m", f"trainers3d.{name}.train", "--config", config, run, *options])
     for name in shown:
-        words = INFERENCE[name].format(demo=demo).split()
+        words = [word.format(demo=demo) for word in INFERENCE[name].split()]
         commands.append(["-m", f"trainers3d.{name}.infer", *words, "--out", f"{place}/{name}_out"])
     if scored:
         commands.append(["-m", "trainers3d.synth", "lbm", f"{data}/clips", *CLIPS.split()])
