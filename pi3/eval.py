@@ -209,7 +209,7 @@ def _or_failure(score: Callable[[dict, dict], dict], out: dict, truth: dict) -> 
     if not cause:
         with suppress(NotFinite):
             return score(out, truth)
-    depth = np.where(truth["mask"], truth["depth"], 1)[..., None]
+    depth = np.where(truth["mask"], truth.get("depth", 1), 1)[..., None]
     exact = {"camera_poses": truth["poses"], "points": truth["points"]}
     scores = score(exact | {"local_points": depth.repeat(3, -1)}, truth)
     for name in scores.keys() - {"has_baseline", "valid_pixels"}:

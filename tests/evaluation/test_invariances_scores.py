@@ -120,7 +120,7 @@ def test_pi3_scores_the_truth_perfectly(name, score_pi3):
             assert value == 100, key
         elif key.startswith(("delta", "nc")):
             assert value > 0.999, key
-        elif key not in ("frames", "valid_pixels", "without_baseline"):
+        elif key not in ("frames", "valid_pixels", "without_baseline", "at_edges"):
             limit = 0.01 if key.endswith("deg") else 1e-4 * (change.unit if key in lengths else 1)
             assert value < limit, key
 
@@ -317,10 +317,13 @@ def test_moge_scores_low_edges_perfectly_unless_published(score_moge, tmp_path):
     assert row["boundary.radius1_f1"] < 0.2
 
 
-def test_moge_counts_what_it_leaves_out(score_moge):
+def test_moge_counts_what_it_leaves_out(score_moge, monkeypatch):
+    """The square view lacks a quarter of the image, and here half of its labels lie at edges."""
+    upper_half = lambda depth: (depth > 0) & (np.arange(96) < 48)[:, None]
+    monkeypatch.setattr(moge.eval, "away_from_edges", upper_half)
     _, screen = score_moge(Change(), "--width", 96, "--height", 96)
     share = re.search(r"([\d.]+) % of the labels are ignored", screen)
-    assert float(share[1]) == pytest.approx(25, abs=1)
+    assert float(share[1]) == pytest.approx(25 + 75 / 2, abs=1)
     with pytest.raises(ValueError, match="nothing could be evaluated: no image has readable depth"):
         score_moge(Change(), depth=np.full((192, 256), np.nan, np.float32))
 
@@ -388,7 +391,7 @@ def test_stereo_counts_labels_and_its_advice_holds(evaluate, tmp_path, monkeypat
     with pytest.raises(ValueError, match="100 % of the labels are ignored"):
         evaluate(stereo.eval, data, "--max_disparity", 2)
     know_disparities(monkeypatch, change, np.nan)
-    with pytest.raises(ValueError, match="non-finite disparities in 2 pairs"):
+    with pytest.raises(ValueError, match="small: the prediction is not finite"):
         evaluate(stereo.eval, data)
 
 

@@ -299,7 +299,8 @@ def test_infer_refuses_a_model_with_other_cameras(tmp_path, monkeypatch):
 
 
 def test_a_failed_mesh_does_not_stop_the_other_images(tmp_path, monkeypatch):
-    monkeypatch.setattr("mvdiff.inference.results.foreground", lambda images, _: images[:, 0] > 2)
+    white = lambda _, latents: torch.ones(*latents.shape[:3], 3, 64, 64)
+    monkeypatch.setattr("mvdiff.model.Frozen.decode", white)
     shutil.copy(ROOT / "demo" / "object.png", tmp_path / "other.png")
     output = script(*INFER, tmp_path, "--mesh", "--image", tmp_path / "other.png", code=2)
     assert "skipped 2 meshes" in output and output.count("the mask is empty") == 2

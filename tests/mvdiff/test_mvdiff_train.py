@@ -225,8 +225,8 @@ def test_the_users_document_in_debug_mode(tmp_path, go):
     # fmt: on
     (tmp_path / "user.yaml").write_text(yaml.safe_dump(keys))
     rules = ROOT / "mvdiff" / "configs" / "variation.yaml"
-    words = f"mvdiff/train.py --config {rules} --config_path {tmp_path}/user.yaml log_every=1"
-    output = go(*words.split(), "--prediction_type=v_prediction", "--debug_distributed")
+    words = ["mvdiff/train.py", "--config", rules, "--config_path", tmp_path / "user.yaml"]
+    output = go(*words, "log_every=1", "--prediction_type=v_prediction", "--debug_distributed")
     assert "batch size 4 samples" in output and sorted(metrics(tmp_path / "run")) == [1, 2, 3, 4, 5]
     assert not (tmp_path / "run" / "checkpoint" / "00000005_ema.pt").exists()
     schedule = weights.read_config(tmp_path / "run", "scheduler")
