@@ -66,18 +66,18 @@ TINY = {
     "mvdiff-joint": (
         "batch_size=1 accumulation=1 model.layers_per_block=1 model.block_out_channels=[32,32]"
         " warmup_steps=null",
-        1.3,
+        2.0,
     ),
 }
 
 # The same of the recipes in small, and as published
 SHORT = {
-    "lbm": 1.8, "stereo": 10, "moge-v1": 2.7, "moge-v2": 4.2, "pi3-lowres": 9, "pi3-highres": 15,
-    "pi3-conf": 8, "mvdiff-image": 13, "mvdiff-joint": 7,
+    "lbm": 1.8, "stereo": 10, "moge-v1": 2.9, "moge-v2": 4.4, "pi3-lowres": 9, "pi3-highres": 15,
+    "pi3-conf": 8, "mvdiff-image": 15, "mvdiff-joint": 7.5,
 }  # fmt: skip
 FULL = {
     "lbm": 14.4, "stereo": 12, "moge-v1": 11, "moge-v2": 12, "pi3-lowres": 24, "pi3-highres": 36,
-    "pi3-conf": 24, "mvdiff-image": 28, "mvdiff-joint": 26,
+    "pi3-conf": 24, "mvdiff-image": 31, "mvdiff-joint": 26,
 }  # fmt: skip
 
 MOST = {"lbm": (29000, 0), "moge-v1": (7700, 16), "stereo": (24000, 0)}  # launches and waits

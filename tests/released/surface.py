@@ -21,9 +21,10 @@ MOVED = ("dataset.py", "codec.py", "textures.py", "convert_rgbd.py", "weights.py
 
 def filled(text: str, home: Path, data: Path, run: Path) -> list[str]:
     """The words of a stored command: `home` is its folder; data and workspace may lie anywhere."""
+    words = text.split()
     for name, path in {"home": home, "data": data, "run": run}.items():
-        text = text.replace(f"{{{name}}}", str(path))
-    return text.split()
+        words = [word.replace(f"{{{name}}}", str(path)) for word in words]
+    return words
 
 
 def unpack(stored: Path, home: Path, data: Path, finished: bool = False) -> None:
