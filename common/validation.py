@@ -556,8 +556,8 @@ def check_outcome(state: TrainState, validation: Validation | NoValidation) -> N
         raise dist.Failure(f"{fault}: {causes}. Check the data with tools/data.py check")
     if isinstance(validation, Validation):
         rows = [row["own"] for row in validation.progress.scores.values()]
-        scored = [row for row in rows if row.get("failed") != 1]
-        if rows and not any(math.isfinite(value) for row in scored for value in row.values()):
+        scores = [value for row in rows for key, value in row.items() if key != "failed"]
+        if rows and not any(map(math.isfinite, scores)):
             raise dist.Failure(f"{_NO_SCORE}. The checkpoints are saved")
 
 

@@ -435,11 +435,11 @@ def test_pi3_splits_a_job_that_does_not_fit(home, tmp_path, monkeypatch):
 
 
 def plane(_, images, *__):
-    """The output of a network that sees a wall. It is unknown in black images."""
+    """The output of a network that sees a wall. In black images it is behind the camera."""
     count, height, width, _ = images.shape
     y, x = np.mgrid[:height, :width].astype(np.float32)
     points = np.tile(np.dstack([x, y, 50 + 0 * x]), (count, 1, 1, 1))
-    points[~images.any((1, 2, 3))] = np.nan
+    points[~images.any((1, 2, 3))] *= -1
     poses = np.tile(np.eye(4, dtype=np.float32), (count, 1, 1))
     return {"points": points, "local_points": points.copy(), "camera_poses": poses}
 

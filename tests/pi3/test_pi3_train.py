@@ -463,8 +463,8 @@ def test_scores_are_those_of_what_inference_gives(scenes, tmp_path, monkeypatch)
     depth = np.load(tmp_path / "out" / "cameras.npz")["depth"]
     reader = TartanAir(scenes)
     maps = [reader.depth(reader.read(0, number).depth) for number in range(3)]
-    depth = [cv2.resize(view, (160, 120), interpolation=cv2.INTER_CUBIC) for view in depth]
-    want = metrics_of.depth_errors(np.stack(depth), np.stack(maps), "median")
+    pairs = evaluation._depth_pairs({"local_points": depth[..., None].repeat(3, -1)}, maps, True)
+    want = metrics_of.depth_errors(*pairs, "median")
     words = ["--checkpoint", "small", "--kind", "tartanair", "--data", scenes, "--limit", "1"]
     words += ["--metrics", "depth", "--align", "median", "--out", tmp_path / "scores.json"]
     call(monkeypatch, evaluation, *words)

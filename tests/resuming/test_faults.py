@@ -161,9 +161,9 @@ def test_stop_signals_and_resumes_leave_no_trace(name, lab, straight):
     assert {pair for pair in again if pair[0] in dict(first)} == first
 
 
-@each("lbm", repeated=("mvdiff",))
+@each(*NAMES)
 def test_one_process_goes_on_where_it_was(name, lab):
-    """Bit for bit; stereo, moge and pi3 show it beside what else is theirs, in test_X_train.py."""
+    """Bit for bit. `make test` runs this for all five, whatever it costs."""
     short = {"max_steps": 2, "save_every": 1, "log_every": 2}
     lab.run("whole", short, ranks=1)
     shutil.copytree(lab.folder / "whole", lab.folder / "run")

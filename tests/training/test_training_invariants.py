@@ -229,8 +229,9 @@ class TestTwoRanks:
         assert len({(*batch["items"], batch["images"]) for own in batches for batch in own}) == 8
         assert len({step["random"] for steps in ranks for step in steps}) == 4
 
-    @pytest.mark.parametrize("name", one_of(LOOPS, "moge.train"))
+    @pytest.mark.parametrize("name", one_of(LOOPS, *TRAIN))
     def test_they_step_by_the_mean_of_all_micro_batches_to_equal_weights(self, run):
+        """`make test` runs this for all five, whatever it costs."""
         for steps in zip(run("two_ranks", 0).steps, run("two_ranks", 1).steps, strict=True):
             mean = mean_gradient(steps[0]["batches"] + steps[1]["batches"])
             updates = [step["updates"][0] for step in steps]

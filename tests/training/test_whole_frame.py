@@ -67,7 +67,8 @@ SMALL = {
 def opened(system: str, folder: Path, items: list[tuple], options: str, config="own.yaml"):
     """The config and the training set for a class with these items: arguments of CLASSES."""
     (folder / "mine.py").write_text(f"{CLASSES}\nSet = [{system}(*item) for item in {items}]\n")
-    words = ["--config", f"{ROOT}/{system}/configs/{config}", "--data", f"{folder}/mine.py:Set"]
+    file = ROOT / system / "configs" / config
+    words = ["--config", str(file), "--data", f"{folder}/mine.py:Set"]
     words += [f"workspace={folder}/run", *SMALL[system].split(), *options.split()]
     cfg = import_module(f"{system}.train").parse(words)
     dataset = import_module(f"{system}.dataset").open_data(cfg)
