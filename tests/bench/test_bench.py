@@ -97,6 +97,7 @@ NARROW = {
 }
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("systems", one_of(["pi3", "lbm stereo moge mvdiff"], "pi3"))
 def test_tiny_steps(systems, tmp_path):
     """Each system as one of eight processes. Without this, `test_devices` finds tensors on a wrong

@@ -10,6 +10,8 @@ from runs import ROOT, run
 
 from bench.imagined_gpu import GPUS, runtime_environment
 
+pytestmark = pytest.mark.expensive
+
 LARGE = 4 * 64 * 512 * 512  # elements, of two bytes
 ONE_PASS = 2 * 2 * LARGE / GPUS["h100"].bandwidth  # seconds to read and to write them
 

@@ -28,6 +28,7 @@ VAL_KEYS = {"stereo": "val.datasets.0.path", "moge": "val.datasets.0.path"}
 VAL_KEYS |= {"pi3": "data.folder.test_root", "lbm": "val.root", "mvdiff": "val.root"}
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", NAMES)
 def test_shared_options_become_the_folders_keys(name, tmp_path_factory):
     folder = tiny_data(tmp_path_factory, name)
@@ -77,6 +78,7 @@ def train(tmp_path, tmp_path_factory):
     return command
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", one_of(NAMES, "pi3"))
 def test_overfit_repeats_the_first_step_and_resumes_exactly(name, train, tmp_path, monkeypatch):
     seen = []
@@ -95,12 +97,14 @@ def test_overfit_repeats_the_first_step_and_resumes_exactly(name, train, tmp_pat
     assert not difference(*(checkpoint(tmp_path / run, 2)["model"] for run in ("whole", "run")))
 
 
+@pytest.mark.expensive
 def test_a_run_in_epochs_resumes_in_steps(train, tmp_path):
     train("pi3", "epochs=1 iters_per_epoch=2 max_steps=1")
     assert "resume: " in train("pi3", "--steps 2")
     assert list(metrics(tmp_path / "run")) == [1, 2]
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     "name, words, warning",
     [
@@ -113,6 +117,7 @@ def test_an_option_that_misleads_gets_a_warning(name, words, warning, train):
     assert warning in train(name, f"{words} max_steps=1")
 
 
+@pytest.mark.expensive
 def test_mvdiff_resumes_without_its_init(train, tmp_path):
     start = shutil.copytree(ROOT / "mvdiff" / "tiny", tmp_path / "start")
     train("mvdiff", f"init={start} max_steps=1")
@@ -120,6 +125,7 @@ def test_mvdiff_resumes_without_its_init(train, tmp_path):
     assert "resumed at step 1" in train("mvdiff", f"init={start} max_steps=2")
 
 
+@pytest.mark.expensive
 def test_a_moved_run_is_pointed_out(train, tmp_path):
     train("pi3", "max_steps=1")
     moved = (tmp_path / "run").rename(tmp_path / "moved")

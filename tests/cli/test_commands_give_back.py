@@ -58,12 +58,14 @@ def losses(workspace) -> list[float]:
     return [row["loss/loss"] for row in metrics(workspace).values()]
 
 
+@pytest.mark.expensive
 @each("pi3", repeated=("lbm", "moge", "mvdiff"))
 def test_main_of_train(training, tmp_path):
     words = training({"deterministic": "true", "allow_tf32": "false"})
     host("gives_back", words, tmp_path, [f"main {ending}" for ending in ENDINGS])
 
 
+@pytest.mark.expensive
 @each("moge", repeated=())
 def test_train_as_a_notebook_runs_it(name, training, tmp_path):
     """With a validation, and with TF32 set in the way of newer versions of PyTorch."""
@@ -72,6 +74,7 @@ def test_train_as_a_notebook_runs_it(name, training, tmp_path):
     host("gives_back", words, tmp_path, [f"runpy {ending}" for ending in ENDINGS], has_new_tf32)
 
 
+@pytest.mark.expensive
 @each("lbm")
 @pytest.mark.parametrize("script", ["eval", "infer"])
 def test_eval_and_infer(name, script, data, weights, tmp_path):
@@ -88,12 +91,14 @@ def test_the_settings_of_the_compiler():
     host("compiling")
 
 
+@pytest.mark.expensive
 @only("pi3")
 def test_on_a_gpu(training, tmp_path):
     words = training({"deterministic": "true", "max_steps": 1, "compile": "off"})
     assert "cuda:0" in host("gives_back_the_gpu", words, tmp_path, gpu="h100")
 
 
+@pytest.mark.expensive
 @each("moge", repeated=())
 def test_outside_the_main_thread(training, tmp_path):
     host("in_a_thread", training(), tmp_path)
@@ -102,6 +107,7 @@ def test_outside_the_main_thread(training, tmp_path):
     same_state(thread, main, 2)
 
 
+@pytest.mark.expensive
 @only("pi3")
 @pytest.mark.parametrize("way", one_of(["main", "runpy"], "main"))
 def test_twice_on_two_ranks(way, training, tmp_path):
@@ -109,6 +115,7 @@ def test_twice_on_two_ranks(way, training, tmp_path):
     same_state(tmp_path / "first" / "out", tmp_path / "second" / "out", 2)
 
 
+@pytest.mark.expensive
 @only("pi3")
 def test_a_program_keeps_what_its_own_start_has_set(training, tmp_path):
     host("keeps_its_own_start", training({"max_steps": 1, "workers": 0}), tmp_path)

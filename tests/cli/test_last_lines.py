@@ -9,6 +9,8 @@ from runs import ROOT, run, script
 from systems import NAMES, SYSTEMS, tiny_data
 from test_package import INFERENCE, environment, use, wheel
 
+pytestmark = pytest.mark.expensive
+
 INPUTS = {"lbm": "VIDEO", "stereo": "LEFT RIGHT", "pi3": "IMAGES"}
 
 

@@ -31,6 +31,7 @@ def test_a_ply_header_that_claims_too_much(form, tmp_path):
         read_mesh(tmp_path / "a.ply")
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     "words",
     [

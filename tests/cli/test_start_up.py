@@ -37,6 +37,7 @@ def test_random_buffers_are_still_drawn():
     assert not layer.weight.any() and layer.projection.all()
 
 
+@pytest.mark.expensive
 def test_synth_writes_scenes_without_importing_torch(tmp_path):
     words = ["moge", str(tmp_path), "--scenes", "1", "--val_scenes", "0", "--size", "16x16"]
     code = f"import sys; from synth.__main__ import main; main({words}); print(*sys.modules)"

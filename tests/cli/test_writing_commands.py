@@ -247,6 +247,7 @@ SHARED = re.compile(
 )
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     "command",
     [
@@ -346,6 +347,7 @@ VERSIONS = since("5285555")
 OLDEST_AND_NEWEST = [("moge", VERSIONS[0]), *product(["lbm", "stereo", "pi3"], VERSIONS[-1:])]
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("system, version", one_of(product(SETS, VERSIONS), *OLDEST_AND_NEWEST))
 def test_folders_of_a_released_version_are_written_again(system, version, start, home, tmp_path):
     """Up to 0.8 they do not record what their files were computed from, so other formats stay."""
@@ -405,6 +407,7 @@ def assert_nothing_lost(before: dict[str, bytes], folder: Path, output: str) -> 
     assert len(lost) == len(renewed), output  # event files are named after their time
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     "command", repeated(AGAIN, "data.py|--csv|--glb|--colmap|--format"), ids=label
 )
@@ -473,6 +476,7 @@ FORMATS = {
 }  # fmt: skip
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("command", repeated(FORMATS, "^(lbm|moge)"), ids=label)
 def test_another_format_adds_files_and_stale_ones_go(command, start, home, tmp_path, monkeypatch):
     first, second, computing, stale = FORMATS[command]
@@ -490,6 +494,7 @@ def test_another_format_adds_files_and_stale_ones_go(command, start, home, tmp_p
     assert not files_in(tmp_path / "out").keys() & set(stale.split(", "))
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("order", one_of([1, -1], 1))
 def test_an_image_and_a_video_of_one_name_keep_their_results(order, start, tmp_path):
     contents = set()
@@ -513,6 +518,7 @@ def test_a_video_that_fails_keeps_its_clips_and_stays_held_out(start, tmp_path):
     assert list(load_pickle(tmp_path / "out/tapvid_davis.pkl")) == ["c"]
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     "command",
     [
@@ -575,6 +581,7 @@ OPTIONS = {
 }  # fmt: skip
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("command", repeated(OPTIONS, "^(lbm|mvdiff)|rooms/a"), ids=name_of)
 def test_a_data_set_does_not_depend_on_what_was_there(command, start, tmp_path):
     write_clip(tmp_path / "clip", 12)
@@ -588,6 +595,7 @@ def test_a_data_set_does_not_depend_on_what_was_there(command, start, tmp_path):
         assert folders[0] == folders[1]
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     "command", [each for each in OPTIONS if "rooms/a" not in each], ids=name_of
 )
@@ -646,6 +654,7 @@ def test_a_curated_index_stays(start, home, tmp_path):
     assert start("moge/tools/data.py index set")[0] == 0 and len(index.read_text().split()) == 3
 
 
+@pytest.mark.expensive
 def test_check_writes_into_its_data_set_again(start, home, tmp_path):
     shutil.copytree(home / "data/stereo/train", tmp_path / "set")
     for _ in range(2):
@@ -671,6 +680,7 @@ def test_plain_refuses_weights_that_would_hide_its_own(system, other, start, tmp
     assert code and "would shadow the new weights" in output
 
 
+@pytest.mark.expensive
 def test_an_export_that_hides_a_run_is_named(start, tmp_path):
     shutil.unpack_archive(RELEASED / "5285555/pi3/stored.tar.xz", tmp_path, filter="data")
     assert start("pi3/tools/convert.py -i run -o run/model.safetensors")[0] == 0
@@ -683,6 +693,7 @@ def test_an_export_that_hides_a_run_is_named(start, tmp_path):
     assert code == 2 and "contains a run's checkpoints" in output
 
 
+@pytest.mark.expensive
 def test_old_views_and_meshes_go(start, tmp_path):
     command = f"mvdiff/infer.py {{in}}/00000.png {SMALL} --steps 1 --out out"
     with pytest.MonkeyPatch.context() as patch:
@@ -696,6 +707,7 @@ def test_old_views_and_meshes_go(start, tmp_path):
     assert kinds == {"rgb", "grid.png"}
 
 
+@pytest.mark.expensive
 def test_a_trainings_curves_stay_in_tensorboard(start, tmp_path):
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
     from torch.utils.tensorboard import SummaryWriter
@@ -783,6 +795,7 @@ def test_outputs_follow_the_umask_and_inputs_may_be_read_only(command, protected
         assert_follows_umask(folder)
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     "system", ["mvdiff", *(pytest.param(it, marks=pytest.mark.slow) for it in list(SETS)[:4])]
 )
@@ -809,6 +822,7 @@ def test_weights_without_read_permission_are_not_called_damaged(name, tmp_path):
     assert "permission denied" in line.lower() and name in line and "damaged" not in line
 
 
+@pytest.mark.expensive
 def test_an_index_that_cannot_be_written_is_used_while_it_is_current(home, tmp_path):
     root = shutil.copytree(home / "data/stereo/train", tmp_path / "set")
     runs.script("stereo/tools/data.py", "index", root)

@@ -36,6 +36,7 @@ def test_a_terminal_gets_a_bar(capsys, monkeypatch):
     assert "\rcount: 100%|" in capsys.readouterr().err
 
 
+@pytest.mark.expensive
 def test_synth_leaves_no_bar_in_a_log(tmp_path):
     output = runs.script("-m", "synth", "moge", tmp_path, "--scenes", "1", "--size", "16x16")
     assert (tmp_path / "train" / "0000").is_dir() and "\r" not in output

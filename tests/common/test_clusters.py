@@ -257,6 +257,7 @@ def test_only_a_finished_job_succeeds(start, expected, tmp_path):
 # ------------------------------------------------------------------------------ stop signals
 
 
+@pytest.mark.expensive
 def test_saved_is_said_only_when_the_checkpoint_is_on_disk(words, tmp_path):
     faults = {"signal": {"step": 0, "numbers": [signal.SIGTERM]}, "slow_writes": 0.3}
     run = forks.start(*words("lbm", {"save_every": 99}), output=tmp_path / "output", faults=faults)
@@ -265,6 +266,7 @@ def test_saved_is_said_only_when_the_checkpoint_is_on_disk(words, tmp_path):
     assert "stop signal: writing the checkpoint of step 2" in run.end()
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", one_of(NAMES, "pi3"))
 def test_a_run_that_is_killed_in_a_validation_loses_no_step(name, words, tmp_path):
     command = words(name, SYSTEMS[name].validate, {"save_every": 99, "val.first": "false"})

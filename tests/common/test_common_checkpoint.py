@@ -214,6 +214,7 @@ def test_a_bit_without_data_does_no_harm(tmp_path):
     assert holds(Checkpoints(tmp_path).load("latest"), 3)
 
 
+@pytest.mark.expensive
 def test_a_wrong_byte_anywhere_is_found_or_changes_nothing(tmp_path):
     """By the archive's own checksums, whose bytes count, too."""
     path = tmp_path / "weights.pt"
@@ -230,6 +231,7 @@ def test_a_wrong_byte_anywhere_is_found_or_changes_nothing(tmp_path):
         assert same(loaded, value) and not tensor <= place < tensor + 160, place
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("version", ["8b84466", "f27ce82"])
 def test_a_part_that_is_missing_from_a_released_run_is_found(tmp_path, version):
     """Its latest.pt says which files there were."""
@@ -275,6 +277,7 @@ def in_child(work) -> int:
     return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     ("before", "stages"),
     [

@@ -367,6 +367,7 @@ BRANCHES = lambda inner: st.lists(inner, max_size=3) | st.dictionaries(SHORT, in
 TREES = st.recursive(LEAVES, BRANCHES, max_leaves=8).map(json.dumps)
 
 
+@pytest.mark.expensive
 @settings(max_examples=40, deadline=None)
 @given(st.one_of(st.text(ALPHABET, max_size=80), st.binary(max_size=80), TREES))
 def test_read_gives_a_config_or_a_value_error(tmp_path_factory, content):

@@ -72,6 +72,7 @@ def read(key, attempt):
     }
 
 
+@pytest.mark.expensive
 def test_batches_are_bit_identical_for_any_number_of_workers():
     batches = [list(range(start, start + 4)) for start in range(0, 24, 4)]
     runs = []
@@ -228,6 +229,7 @@ def test_killed_worker_ends_with_a_clear_message(monkeypatch):
     assert seen <= 6
 
 
+@pytest.mark.expensive
 def test_stop_signal_to_the_process_group_leaves_the_workers_alone():
     child = os.fork()
     if not child:
@@ -253,6 +255,7 @@ def test_stop_signal_to_the_process_group_leaves_the_workers_alone():
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 7
 
 
+@pytest.mark.expensive
 def test_batches_that_wait_keep_no_file_open():
     read = lambda position, attempt: {key: np.zeros(2) for key in "abcde"}
     cfg = config.Config({"remote_cache": None, "workers": 1, "accumulation": 64, "seed": 0})

@@ -299,6 +299,7 @@ def test_two_ranks_reduce_and_agree_to_stop(root, tmp_path):
     assert (tmp_path / "stopped_0").read_text() == (tmp_path / "stopped_1").read_text() == "18"
 
 
+@pytest.mark.expensive
 def test_a_rank_waits_for_as_long_as_another_one_works(root, tmp_path):
     """Each time for longer than the time-out, and without the seconds that connecting may take."""
     script = """
@@ -439,6 +440,7 @@ def test_a_dead_rank_ends_the_other_with_a_message(root, tmp_path):
     assert "rank 0" in told and "at step 2 in phase 'forward': another rank has failed" in told
 
 
+@pytest.mark.expensive
 def test_restart_after_a_dead_rank_starts_clean(root, tmp_path):
     """torchrun --max-restarts 1: the second attempt meets no marks of the first."""
     script = """

@@ -149,6 +149,7 @@ def test_image_of_too_many_pixels_is_refused_by_its_header(tmp_path, size):
     assert time.perf_counter() - start < 0.5
 
 
+@pytest.mark.expensive
 def test_text_that_unpacks_to_gigabytes_is_refused(tmp_path):
     bomb = chunk(b"zTXt", b"near\0\0" + zlib.compress(bytes(50_000_000)))
     (tmp_path / "bomb.png").write_bytes(png(2, 2, bomb, data=b"\0" * 14))
@@ -407,6 +408,7 @@ def seeds() -> dict[str, bytes]:
 EDITS = st.lists(st.tuples(st.floats(0, 1), st.integers(0, 255)), max_size=4)
 
 
+@pytest.mark.expensive
 @settings(max_examples=300, deadline=None)
 @given(st.sampled_from(sorted(seeds().items())), EDITS, st.floats(0, 1))
 def test_damaged_files_read_or_raise_by_name(tmp_path_factory, seed, edits, keep):

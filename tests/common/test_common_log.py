@@ -73,6 +73,7 @@ def test_scalars_and_images_read_back_by_tensorboard(tmp_path):
     assert b"batch_size" in events.Tensors("config/text_summary")[0].tensor_proto.string_val[0]
 
 
+@pytest.mark.expensive
 def test_points_and_cameras_read_back_by_tensorboard(tmp_path, capsys):
     """A wall 2 m ahead of two cameras turned upside down: shown upright, from the first one."""
     x, y = np.meshgrid(np.linspace(-1, 1, 300), np.linspace(-1, 1, 300))

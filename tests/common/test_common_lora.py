@@ -84,6 +84,7 @@ def test_lora_runs_on_two_ranks(tmp_path, tmp_path_factory, case):
     assert len(trained) >= 4  # the linear layers of one transformer block
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", one_of(systems.NAMES, "moge"))
 def test_a_run_trains_only_factors_which_can_be_shared(tmp_path, tmp_path_factory, name):
     system = systems.SYSTEMS[name]

@@ -45,6 +45,7 @@ def outer(x):
     return inner(x) * x
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("forward, backward", [(fails, works), (works, fails)])
 def test_a_failure_is_one_line_and_the_gradients_are_right(lines, forward, backward, capfd):
     backend = aot_autograd(fw_compiler=forward, bw_compiler=backward)

@@ -41,6 +41,7 @@ def only_warning(output: str) -> str:
 # ------------------------------------------------------------------------------ resuming
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("kind", SCHEDULERS)
 def test_a_scheduler_resumes(kind, tmp_path):
     straight = train(tmp_path / "straight", *scheduled(kind))
@@ -51,11 +52,13 @@ def test_a_scheduler_resumes(kind, tmp_path):
     assert not oversights(straight.output + second.output)
 
 
+@pytest.mark.expensive
 def test_a_changed_rate_that_the_scheduler_overrides_is_named(tmp_path):
     train(tmp_path / "run", *scheduled("step"), last=3)
     assert "scheduler" in only_warning(train(tmp_path / "run", *scheduled("step"), lr=0.2).output)
 
 
+@pytest.mark.expensive
 def test_a_module_its_optimizer_and_any_object_resume(tmp_path):
     straight = train(tmp_path / "straight", add_both, train_both)
     train(tmp_path / "resumed", add_both, train_both, last=3)
@@ -83,6 +86,7 @@ def ends(folder, name: str) -> list[dict]:
     return [torch.load(folder / f"{name}_{rank}.pt", weights_only=True) for rank in (0, 1)]
 
 
+@pytest.mark.expensive
 def test_each_rank_resumes_with_its_own_state(two_ranks):
     straight, resumed = ends(two_ranks, "straight"), ends(two_ranks, "resumed")
     for end in (*straight, *resumed):
@@ -92,11 +96,13 @@ def test_each_rank_resumes_with_its_own_state(two_ranks):
     assert not torch.equal(*(end["own"]["total"] for end in resumed))
 
 
+@pytest.mark.expensive
 def test_what_the_ranks_share_is_stored_once(two_ranks):
     stored = checkpoint(two_ranks / "straight", STEPS, "optimizer")["extra"]
     assert set(stored["own"][1]["own"]) == {"total", "rank"} and not stored["second"][1]["own"]
 
 
+@pytest.mark.expensive
 def test_another_number_of_ranks_continues_from_the_first(two_ranks):
     alone = train(two_ranks / "stopped", add_both, train_both)
     assert sum("'own'" in line for line in oversights(alone.output)) == 1
@@ -108,6 +114,7 @@ def test_another_number_of_ranks_continues_from_the_first(two_ranks):
         assert end["own"]["steps"] == STEPS and not oversights(end["output"])
 
 
+@pytest.mark.expensive
 def test_parameters_that_differ_between_ranks_are_named_once(two_ranks):
     line = only_warning(ends(two_ranks, "apart")[0]["output"])
     assert "'critic'" in line and "dist.parallel" in line
@@ -155,6 +162,7 @@ def test_an_entry_that_does_not_fit_is_refused(tmp_path):
         train(tmp_path / "run", adding(head=nn.Linear(2, 3)))
 
 
+@pytest.mark.expensive
 def test_an_entry_of_only_the_checkpoint_or_only_the_code_is_named(tmp_path):
     train(tmp_path / "run", adding(old=Holder(), both=Holder(value=1)), last=2)
     resumed = train(tmp_path / "run", adding(new=Holder(value=2), both=Holder()))
@@ -180,6 +188,7 @@ def test_a_parameter_outside_the_model(tmp_path):
     assert "outside the model" in only_warning(train(tmp_path / "run", set_up).output)
 
 
+@pytest.mark.expensive
 def test_a_loss_weight_in_the_first_optimizer_and_in_extra_resumes(tmp_path):
     def set_up(state):
         weights = nn.ParameterDict({"weight": nn.Parameter(torch.ones(()))})
@@ -195,6 +204,7 @@ def test_a_loss_weight_in_the_first_optimizer_and_in_extra_resumes(tmp_path):
     assert not oversights(straight.output + resumed.output)
 
 
+@pytest.mark.expensive
 def test_a_gradient_without_an_optimizer(tmp_path):
     def set_up(state):
         state.model.bias.requires_grad_(False)
@@ -240,6 +250,7 @@ def test_a_second_optimizer_of_which_only_the_scheduler_is_in_extra(tmp_path):
     assert "RMSprop" in only_warning(train(tmp_path / "run", set_up, in_step).output)
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("of", ["first", "second"])
 def test_a_scheduler_that_is_not_in_extra(of, tmp_path):
     def set_up(state):

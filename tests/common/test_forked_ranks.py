@@ -3,6 +3,7 @@
 import time
 
 import forks
+import pytest
 
 # Fails on the first attempt, so that torchrun starts a second one
 SOCKETS = """
@@ -16,6 +17,7 @@ sys.exit(attempt == "0")
 """
 
 
+@pytest.mark.expensive
 def test_ranks_inherit_nothing_from_torchruns_store(tmp_path):
     """A rank with the store's sockets was forked while the store's thread ran, and may also have
     a lock that the thread held.

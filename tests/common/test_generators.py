@@ -56,6 +56,7 @@ def opened(folder, draw: str) -> UserSet:
     return source
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     "draw",
     [
@@ -87,6 +88,7 @@ def draws_of_workers(source: UserSet, count: int) -> list[float]:
     return [batch["x"].item() for batch in data.loader(read, [[i] for i in range(count)], 2)]
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("opens", ["", " + 0 * self.lazily(lambda: open(__file__)).fileno()"])
 def test_workers_keep_an_unseeded_split(opens, tmp_path):
     text = FILE.replace("DRAW", f"self.order[index] + at_top.random() / 2{opens}")
@@ -98,6 +100,7 @@ def test_workers_keep_an_unseeded_split(opens, tmp_path):
     assert len({round(x % 1, 9) for x in found[2:]}) == 6
 
 
+@pytest.mark.expensive
 def test_workers_keep_a_seeded_split_that_is_drawn_when_a_file_is_opened(tmp_path):
     make = "lambda: (open(__file__), self.split.permutation(8))"
     source = opened(tmp_path, f"self.lazily({make})[1][index]")
@@ -105,6 +108,7 @@ def test_workers_keep_a_seeded_split_that_is_drawn_when_a_file_is_opened(tmp_pat
     assert draws_of_workers(source, 8) == expected
 
 
+@pytest.mark.expensive
 def test_workers_that_build_a_copy_keep_a_split_drawn_from_the_files_generator(tmp_path):
     text = FILE.replace("DRAW", "self.order[index] + at_top.random() / 2")
     text = text.replace(
@@ -119,6 +123,7 @@ def test_workers_that_build_a_copy_keep_a_split_drawn_from_the_files_generator(t
     assert len({round(x % 1, 9) for x in found[2:]}) == 6
 
 
+@pytest.mark.expensive
 def test_a_seeded_generator_differs_between_workers_but_not_between_runs(tmp_path):
     runs = []
     for folder in (tmp_path / "a", tmp_path / "b"):
@@ -127,6 +132,7 @@ def test_a_seeded_generator_differs_between_workers_but_not_between_runs(tmp_pat
     assert runs[0] == runs[1] and len(set(runs[0])) == 4
 
 
+@pytest.mark.expensive
 def test_a_seeded_generator_differs_between_ranks(tmp_path, monkeypatch):
     source = opened(tmp_path, "self.split.random()")
     first = draws_of_workers(source, 4)
@@ -134,6 +140,7 @@ def test_a_seeded_generator_differs_between_ranks(tmp_path, monkeypatch):
     assert set(first).isdisjoint(draws_of_workers(source, 4))
 
 
+@pytest.mark.expensive
 def test_a_second_data_set_does_not_hide_the_draws_of_the_first(tmp_path):
     text = FILE.replace("DRAW", "at_top.random()") + "Other = [{'x': 0}]"
     (tmp_path / "mine.py").write_text(text)
@@ -143,6 +150,7 @@ def test_a_second_data_set_does_not_hide_the_draws_of_the_first(tmp_path):
     assert user_code.draws_from_own_generator(source.file)
 
 
+@pytest.mark.expensive
 def test_items_may_hold_objects_of_the_files_own_classes(tmp_path):
     text = FILE.replace("float(DRAW)", "at_top.random(), 'transform': self.transforms[0]")
     (tmp_path / "mine.py").write_text(text)
@@ -154,6 +162,7 @@ def test_items_may_hold_objects_of_the_files_own_classes(tmp_path):
     assert batches[0]["x"] != batches[1]["x"]
 
 
+@pytest.mark.expensive
 def test_workers_leave_the_temporary_files_of_the_main_process(tmp_path):
     unpacking = "self.folder = __import__('tempfile').TemporaryDirectory()\n        self.table ="
     text = FILE.replace("DRAW", "at_top.random()").replace("self.table =", unpacking)

@@ -31,6 +31,7 @@ from pi3.weights import load_model as load_pi3
 from synth.pi3 import views
 
 
+@pytest.mark.expensive
 def test_pi3_base_finds_cameras_of_a_new_scene(fetch):
     fetch(pretrained.ENCODER)
     frames = views(5, 0, frames=4, size=(240, 320), fov=(60.0, 60.0))
@@ -50,6 +51,7 @@ def test_pi3_base_finds_cameras_of_a_new_scene(fetch):
     assert found < 0.6 * plane
 
 
+@pytest.mark.expensive
 def test_the_hub_has_the_encoder_of_the_included_networks(fetch):
     fetch(pretrained.ENCODER)
     weights = pretrained.encoder_weights()
@@ -211,6 +213,7 @@ def test_the_cache_is_used_behind_a_proxy_that_refuses(tmp_path, monkeypatch, ca
 # ------------------------------------------------------------------------------ encoders
 
 
+@pytest.mark.expensive
 @torch.no_grad()
 def test_a_published_encoder_gives_what_transformers_computes(fetch):
     from transformers import Dinov2Model  # takes 1.5 s

@@ -208,6 +208,7 @@ def test_masks_and_maps_beside_the_pictures_are_none_of_them(tmp_path, capsys, p
     assert tmp_path / "1.webp" in io.list_photographs(tmp_path, once=False)
 
 
+@pytest.mark.expensive
 def test_many_pictures_with_masks_are_listed_in_no_time(monkeypatch):
     """0.3 s; twice as many must not take four times as long."""
     names = [f"{i:04d}{rest}" for i in range(6000) for rest in (".jpg", "_mask.png")]

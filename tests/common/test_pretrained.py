@@ -85,6 +85,7 @@ def test_features_of_a_frozen_encoder_are_computed_once(monkeypatch):
     assert calls == [2, 1]
 
 
+@pytest.mark.expensive
 def test_views_repeat(tmp_path_factory):
     root = generated(tmp_path_factory, "moge", "--scenes", "4", "--val_scenes", "2")
     section = read("moge/configs/default.yaml").data | {

@@ -160,6 +160,7 @@ def results(home: Path, name: str) -> list:
     return [json.loads((home / rank / "results.json").read_text())[name] for rank in "01"]
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", REFUSED)
 def test_a_difference_is_named_on_all_ranks_before_anything_is_written(name, home):
     first, second = results(home, name)
@@ -167,6 +168,7 @@ def test_a_difference_is_named_on_all_ranks_before_anything_is_written(name, hom
     assert not (home / name).exists()
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", ACCEPTED)
 def test_what_may_differ_is_accepted(name, home):
     (action, launch), second = results(home, name)
@@ -174,20 +176,24 @@ def test_what_may_differ_is_accepted(name, home):
     assert "WARNING" not in (home / name / "log.txt").read_text()
 
 
+@pytest.mark.expensive
 def test_a_finished_run_is_reported_though_a_node_has_other_paths_than_its_record(home):
     assert [result[0] for result in results(home, "finished")] == ["resume", "resume"]
 
 
+@pytest.mark.expensive
 def test_a_workspace_on_each_node_gets_a_warning_at_the_first_launch(home):
     log = (home / "0" / "run" / "log.txt").read_text()
     assert "WARNING: node1 (rank 1) does not see what node0 (rank 0) writes to the work" in log
 
 
+@pytest.mark.expensive
 def test_the_file_of_a_data_set_is_compared(home):
     fault = f"the data set code differs {BETWEEN}, in edited.py"
     assert results(home, "data_code") == 2 * [f"{fault}: use the same files on all nodes"]
 
 
+@pytest.mark.expensive
 def test_an_edited_file_ends_both_nodes_with_one_line(tmp_path):
     """A file that only one node has is no difference."""
     for rank in "01":
@@ -210,6 +216,7 @@ def local_training(name: str, data: Path, workspace: Path) -> list:
     return [ROOT / script, flag, ROOT / file, *rest]
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", one_of(NAMES, "lbm"))
 def test_every_trainer_finds_an_incomplete_copy_of_its_data(name, tmp_path, tmp_path_factory):
     data = tiny_data(tmp_path_factory, name)
@@ -221,6 +228,7 @@ def test_every_trainer_finds_an_incomplete_copy_of_its_data(name, tmp_path, tmp_
     assert not (tmp_path / "run").exists()
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     "name", [it if it == "moge" else pytest.param(it, marks=pytest.mark.slow) for it in NAMES]
 )

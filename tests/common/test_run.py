@@ -51,6 +51,7 @@ def test_a_checkpoint_records_its_run(train):
     assert record["options"]["lr"] == 0.3 and "workers" not in record["options"]
 
 
+@pytest.mark.expensive
 def test_the_first_line_says_what_happens(train):
     first = lambda **options: train(**options).output.splitlines()[0]
     assert "new: " not in train(max_steps=2).output
@@ -85,6 +86,7 @@ def test_a_refused_command_writes_nothing(train, options, reason):
     assert files_in(Path("run")) == before
 
 
+@pytest.mark.expensive
 def test_start_weights_are_known_by_their_content(train):
     train(init="a.pt", max_steps=2)
     renamed = train(init="copy_of_a.pt", max_steps=3)
@@ -110,6 +112,7 @@ def test_starting_over_keeps_the_earlier_run_whole(train):
     assert weight_in("run:8") == new.weights[8] != weight_in("run/earlier_1:8")
 
 
+@pytest.mark.expensive
 def test_the_command_that_started_over_resumes_after_others(train):
     train()
     train(checkpoint="none", lr=0.1, max_steps=2)
@@ -362,6 +365,7 @@ SHARED = "log_every save_every validate_every vis_every keep_every keep_last gra
 SHARED += ["patience", "timeout", "max_bad_steps", "data.replay"]
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", one_of(NAMES, "moge"))
 def test_every_trainer_refuses_starts_over_and_takes_null(name, words, tmp_path):
     run, rate = tmp_path / "run", SYSTEMS[name].rate
@@ -384,6 +388,7 @@ def test_every_trainer_refuses_starts_over_and_takes_null(name, words, tmp_path)
         assert len({next(path.glob("*.safetensors")).read_bytes() for path in unets}) == 2
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", ["lbm"])
 def test_lbm_scores_init_in_a_used_workspace(name, words, tmp_path):
     def score(*options) -> list[str]:
@@ -399,6 +404,7 @@ def test_lbm_scores_init_in_a_used_workspace(name, words, tmp_path):
     assert score(other, tuned) == score(tuned) != score(other)  # the run's own command scores it
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", ["mvdiff"])
 def test_mvdiff_keeps_a_pipeline_of_the_user(name, words, tmp_path):
     (tmp_path / "run/pipeline").mkdir(parents=True)
@@ -407,6 +413,7 @@ def test_mvdiff_keeps_a_pipeline_of_the_user(name, words, tmp_path):
     assert (tmp_path / "run/earlier_1/pipeline/model_index.json").read_text() == "mine"
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", one_of(NAMES, "pi3"))
 def test_every_trainer_confirms_its_stored_scores(name, words, tmp_path):
     """The best weights score as they did, and scoring them leaves the training as it was."""
@@ -427,6 +434,7 @@ def test_null_is_refused_where_it_has_no_meaning(name, key, words):
     assert f"'{key}' is empty: set a number" in runs.script(*words({key: "null"}), code=2)
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", one_of(["stereo", "moge"], "moge"))
 def test_images_that_cannot_be_written_end_no_training(name, words, tmp_path):
     (tmp_path / "run").mkdir()

@@ -366,6 +366,7 @@ def home(tmp_path, monkeypatch):
     return tmp_path
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("first", one_of(range(0, 200, 25), 0))
 def test_sequences_of_five_commands(first, home):
     for seed in range(first, first + 25):

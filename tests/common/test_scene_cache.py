@@ -66,6 +66,7 @@ def files(folder: Path) -> dict[Path, bytes]:
     return {path.relative_to(folder): path.read_bytes() for path in found}
 
 
+@pytest.mark.expensive
 def test_a_second_workspace_generates_nothing(tmp_path, cache, rendered, capsys):
     first = find(tmp_path / "a")
     assert first.parent == cache and len(rendered) == 3
@@ -81,6 +82,7 @@ def test_other_options_give_other_scenes(tmp_path):
     assert files(find(tmp_path)) != files(find(tmp_path, f"{OPTIONS} --seed 1"))
 
 
+@pytest.mark.expensive
 def test_another_version_of_synth_gives_other_scenes(tmp_path):
     copy = tmp_path / "copy"
     for name in ("common", "synth"):
@@ -94,6 +96,7 @@ def test_another_version_of_synth_gives_other_scenes(tmp_path):
     assert files(other).keys() == files(same).keys() and files(other) != files(same)
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("version", ["0.12", "current"])
 def test_a_workspace_keeps_its_scenes_when_synth_changes(version, tmp_path, monkeypatch, capsys):
     workspace = tmp_path / "run"
@@ -156,6 +159,7 @@ def test_a_run_waits_for_another_that_generates(tmp_path, cache, monkeypatch):
     assert f"found 3 in {folder}" in others[0].end(0, 120)
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("machines", ["shared", "apart"])
 def test_every_rank_finds_them(machines, tmp_path):
     (tmp_path / "find.py").write_text(FIND)

@@ -106,6 +106,7 @@ def test_the_commit_is_named_and_whether_it_was_modified(tmp_path, monkeypatch):
     assert commit_of(tmp_path) == "no git commit"
 
 
+@pytest.mark.expensive
 def test_the_folder_common_and_the_data_files_are_kept_and_nothing_else(train):
     for name in ("mine/.venv/a.py", "mine/data/scene/b.py", "mine/weights.pt", "other.py"):
         Path(name).parent.mkdir(parents=True, exist_ok=True)
@@ -140,6 +141,7 @@ def test_a_fork_elsewhere_is_kept_with_the_folders_that_it_imports(tmp_path):
     assert "lbm/nets/backbone.py" in code
 
 
+@pytest.mark.expensive
 def test_ignored_data_files_are_left_out_and_private_ones_stay_private(train):
     subprocess.run(["git", "init", "-q"], check=True)
     Path(".gitignore").write_text("labels.py\nmine/\n")
@@ -165,6 +167,7 @@ def test_data_files_of_the_same_name_are_both_kept(tmp_path):
     assert source.of_data(paths) == {"data/data.py": b"train", "data/val/data.py": b"val"}
 
 
+@pytest.mark.expensive
 def test_changed_files_are_named_until_they_have_trained_a_step(train):
     assert train(max_steps=2) == train(max_steps=4) == [] and len(archives()) == 1
     edit(2)
@@ -179,6 +182,7 @@ def test_changed_files_are_named_until_they_have_trained_a_step(train):
     assert len(archives()) == 2 and len(source.launches_of(Path("run"))) == 8
 
 
+@pytest.mark.expensive
 def test_the_code_follows_its_run(train):
     train(max_steps=4)
     edit(2)
@@ -195,6 +199,7 @@ def test_the_code_follows_its_run(train):
     assert "-WEIGHT = 2\n+WEIGHT = 3\n" in diff("run/earlier_2", "run")
 
 
+@pytest.mark.expensive
 def test_a_run_resumes_whatever_has_become_of_its_record(train):
     train(max_steps=2)
     shutil.rmtree("run/source")  # as of a released version
@@ -221,6 +226,7 @@ def test_a_full_disk_costs_the_record_but_not_the_run(train, monkeypatch, capsys
     assert runs.checkpoint(Path("run"), 8)["step"] == 8
 
 
+@pytest.mark.expensive
 def test_the_command_of_the_manual_shows_the_difference(train):
     assert "python -m common.source workspace/" in runs.section("training", "Which code a run used")
     train(workspace="first")

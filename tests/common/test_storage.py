@@ -74,6 +74,7 @@ def everything(root) -> dict:
     return said | {"matrix": storage.load_array(root / "a" / "matrix.npy").tolist()}
 
 
+@pytest.mark.expensive
 def test_packed_and_remote_sets_are_read_like_folders(address, tmp_path):
     folder = everything(storage.open_root(tmp_path / "set"))
     assert all(folder[name] == content for name, content in FILES.items())
@@ -174,6 +175,7 @@ def test_a_server_without_byte_ranges_is_named_at_once(tmp_path):
         server.shutdown()
 
 
+@pytest.mark.expensive
 def test_the_cache_keeps_a_share_of_the_files(address, store, tmp_path):
     root = storage.open_root(address)
     everything(root)
@@ -276,6 +278,7 @@ class Begun(Exception):
     """A training would begin now."""
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", one_of(NAMES, "lbm"))
 def test_samples_from_a_store_equal_those_from_a_folder(
     name, store, tmp_path, tmp_path_factory, monkeypatch
@@ -307,6 +310,7 @@ def test_samples_from_a_store_equal_those_from_a_folder(
     np.testing.assert_equal(samples[0], samples[1])
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     "name", [pytest.param(n, marks=() if n == "pi3" else pytest.mark.slow) for n in NAMES]
 )

@@ -116,6 +116,7 @@ def test_an_unreadable_item_is_left_to_the_training_but_a_mistake_is_not(tmp_pat
         source.probe(lambda i: source.item(i).array("x", (2,), float))
 
 
+@pytest.mark.expensive
 def test_files_import_their_own_neighbours(tmp_path):
     before = list(sys.path)
     sources = []
@@ -201,6 +202,7 @@ def test_the_overshoot_of_bicubic_resizing_is_clipped():
         item_of(image=(RGB / 255 - 0.45) / 0.22).image("image")
 
 
+@pytest.mark.expensive
 def test_random_numbers_depend_only_on_the_index(tmp_path):
     body = "return {'x': [random.random(), np.random.rand(), torch.rand(()).item(), ORDER[i]]}"
     source = opened(tmp_path, "ORDER = torch.randperm(99).tolist()\n" + with_item(body))
@@ -226,6 +228,7 @@ instance = Set()
 """
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", one_of(["Set", "instance"], "Set"))
 def test_hdf5_is_opened_anew_in_every_worker(tmp_path, name):
     path = str(tmp_path / "set.h5")
@@ -240,6 +243,7 @@ def test_hdf5_is_opened_anew_in_every_worker(tmp_path, name):
     assert loaded(source, 2, data.in_threads) == right
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("form", one_of(["None", "'numpy'"], "None"))
 def test_hugging_face_datasets(tmp_path, form):
     import datasets

@@ -83,6 +83,7 @@ def test_a_local_pickle_gets_one_warning(reader, unsafe_torch, tmp_path, capsys)
     assert capsys.readouterr().out.count("CVE-2025-32434") == 1
 
 
+@pytest.mark.expensive
 def test_a_resumed_run_gets_none(unsafe_torch, tmp_path, tmp_path_factory, monkeypatch):
     system = SYSTEMS["moge"]
     data = tiny_data(tmp_path_factory, "moge")

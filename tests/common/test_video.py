@@ -206,6 +206,7 @@ def test_an_unknown_suffix_is_told_apart_by_content(tmp_path):
     assert [name for name in names if is_video(tmp_path / name)] == names[:3]
 
 
+@pytest.mark.expensive
 def test_pyav_is_imported_late_and_its_absence_has_a_remedy(tmp_path, monkeypatch):
     code = "import sys, common.files.video; assert {'cv2', 'av'} & set(sys.modules) == {'cv2'}"
     subprocess.run([sys.executable, "-c", code], cwd=Path(__file__).parents[2], check=True)

@@ -104,6 +104,7 @@ sys.exit(os.wait()[1] != 0)
 """
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     "reading",
     [

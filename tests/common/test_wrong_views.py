@@ -80,6 +80,7 @@ def named(views, matches, poses=()) -> list[str]:
     return [reading.fault for reading in readings]
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("fault", one_of(SIGHT | POSES, "cx and cy are swapped", *POSES))
 def test_the_cause_is_named(scene, fault):
     views, matches = scene
@@ -92,6 +93,7 @@ def test_the_cause_is_named(scene, fault):
         assert named(wrong, matches)[0].startswith(fault)
 
 
+@pytest.mark.expensive
 def test_the_cause_is_named_where_poses_are_a_little_off(scene):
     """That another scale of the poses fits a little better hides nothing."""
     views, matches = scene
@@ -100,6 +102,7 @@ def test_the_cause_is_named_where_poses_are_a_little_off(scene):
     assert [reading.fault for reading in readings] == [fit.DISTANCES]
 
 
+@pytest.mark.expensive
 def test_without_poses_a_reading_is_named_that_lets_clearly_more_points_agree(scene, monkeypatch):
     """Of real sequences only two thirds of the points agree, even in the right reading."""
     views, matches = scene
@@ -111,12 +114,14 @@ def test_without_poses_a_reading_is_named_that_lets_clearly_more_points_agree(sc
     assert fit.find_faults(views.__getitem__, len(views), matches)[0] == []
 
 
+@pytest.mark.expensive
 def test_right_frames_are_not_blamed(scene):
     views, matches = scene
     assert len(matches) == 9 and named(views, matches) == []
     assert named(views[:1], []) == []
 
 
+@pytest.mark.expensive
 @pytest.mark.filterwarnings("error")
 def test_a_frame_without_depth_gives_no_warning(scene):
     views, matches = scene
@@ -143,6 +148,7 @@ def instances(depth) -> list[dict]:
     return [{"image": it[0], "depth": depth(it[1]), "intrinsics": camera} for it in frames]
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     "depth, fault",
     [

@@ -116,6 +116,7 @@ def test_initial_weights_that_cannot_be_looked_up_are_unknown(init, tmp_path, mo
     assert [origin["license"] for origin in provenance.origins_in(found)] == ["unknown"]
 
 
+@pytest.mark.expensive
 def test_a_colmap_project_from_cameras_npz_has_the_cameras_of_infer_py(tmp_path):
     folder = invariances.write_sequence(tmp_path / "in", SMALL, 3) / "color"
     options = ["--checkpoint", "small", "--no-refine", "--colmap", "--out", tmp_path / "out"]
@@ -134,6 +135,7 @@ def test_a_colmap_project_from_cameras_npz_has_the_cameras_of_infer_py(tmp_path)
         assert (tmp_path / name / "sparse/0/cameras.bin").read_bytes() == expected
 
 
+@pytest.mark.expensive
 def test_disparities_just_below_the_width_are_converted(tmp_path):
     for path in (invariances.write_pairs(tmp_path / "in", SMALL) / "disparity").iterdir():
         disparity = np.load(path)

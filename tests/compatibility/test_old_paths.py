@@ -72,6 +72,7 @@ def test_a_pickle_with_an_old_path_loads():
     assert b"common.progress" in stored and pickle.loads(stored) == measure
 
 
+@pytest.mark.expensive
 def test_a_moved_module_needs_no_import_of_its_own():
     """As when train.py imported it by this path."""
     code = "import common.config, lbm, pi3"

@@ -70,6 +70,7 @@ def data(tmp_path_factory) -> Path:
     return shutil.copytree(HERE / "data", tmp_path_factory.mktemp("released") / "data")
 
 
+@pytest.mark.expensive
 @of_versions(VERSIONS, oldest="moge", newest=["pi3", "mvdiff"])
 def test_a_run_goes_on(version, system, data, tmp_path):
     """The same command continues as the run's own version did: with the same weights, moments, rate
@@ -114,6 +115,7 @@ def check_third_step(home: Path) -> None:
     assert runs.metrics(home / "run")[3]["loss/loss"] == pytest.approx(expected, rel=ROUNDING["3"])
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("system", one_of(["lbm", "moge", "pi3"], "moge"))
 def test_a_finished_run_reports_refuses_and_extends(system, data, tmp_path):
     """Those of moge and pi3 are fine-tunings, whose start weights are gone."""
@@ -144,6 +146,7 @@ def test_a_finished_run_reports_refuses_and_extends(system, data, tmp_path):
     assert not list(run.glob("earlier_*"))
 
 
+@pytest.mark.expensive
 def test_a_released_run_keeps_its_epoch_with_fewer_clips(data, tmp_path):
     """Its log says that two epochs were four steps; a pass over one clip is one step."""
     home = tmp_path / "home"
@@ -168,6 +171,7 @@ EXTRAS = {
 CLIPS = "--scenes 0 --size 64x64 --val_scenes 1 --val_frames 2 --val_points 4"
 
 
+@pytest.mark.expensive
 @of_versions(VERSIONS[4:], oldest="moge", newest=["mvdiff"])
 def test_a_fork_of_train_takes_a_step(version, system, data, tmp_path):
     """A released train.py beside today's files resumes its run, to the same loss, and validates."""
@@ -202,6 +206,7 @@ def test_the_upgrade_of_a_fork(tmp_path):
     assert (tmp_path / "lbm" / "my_train.py").read_text() == today + own_line
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("version", one_of(VERSIONS[1:], VERSIONS[1], VERSIONS[-1]))
 def test_a_latent_cache_is_found(version, data, tmp_path):
     """A run resumes from it, and `cache` keeps its entries. Keys have changed twice."""
@@ -216,6 +221,7 @@ def test_a_latent_cache_is_found(version, data, tmp_path):
 
 
 # The losses to which the stored runs go on in their own versions, with `stereo_augmentation: true`
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     ("version", "losses"),
     [("f27ce82", (66.336, 65.649)), pytest.param("776e621", (67.620, 67.167), marks=repetition)],
@@ -241,6 +247,7 @@ def scores(run: Path) -> dict:
     return {step: today(row) for step, row in rows.items()}
 
 
+@pytest.mark.expensive
 @of_versions(VERSIONS, oldest="moge")
 def test_weights_give_what_they_gave(version, system, data, tmp_path, monkeypatch):
     """A command of that version's infer.py finds the same numbers today: with the weights of a run,

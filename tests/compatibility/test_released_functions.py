@@ -115,6 +115,7 @@ def test_alignments_and_errors_of_moge():
     torch.testing.assert_close(aligned["depth_affine_invariant"], aligned["depth_scale_invariant"])
 
 
+@pytest.mark.expensive
 def test_adam_finds_scale_and_shift():
     pred = torch.linspace(1, 5, 50)
     assert adam_scale_shift(pred, 2 * pred + 1, 0.01) == pytest.approx((2, 1), abs=0.05)
@@ -136,6 +137,7 @@ def test_depth_of_kubric(tmp_path):
     assert readers.load_depth(tmp_path / "0.png", (1.0, 11.0)).tolist() == [[1, 3, 11]]
 
 
+@pytest.mark.expensive
 def test_clips_are_checked_on_request():
     dataset = KubricDataset(DATA / "lbm" / "movi_f", frames=2)
     checked = KubricDataset(DATA / "lbm" / "movi_f", frames=2, check=True)

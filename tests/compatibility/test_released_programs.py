@@ -31,6 +31,7 @@ def python(*words, cwd: Path = CHECKOUT, **options) -> str:
     return subprocess.check_output(command, cwd=cwd, env=runs.ENV, text=True)
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", one_of(SYSTEMS, "pi3"))
 def test_a_subclass_with_its_own_read(name, tmp_path, tmp_path_factory):
     options = SHORT | {"batch_size": 4, "max_steps": 2}
@@ -43,11 +44,13 @@ def test_a_subclass_with_its_own_read(name, tmp_path, tmp_path_factory):
 SCRIPTED = ["scripted.py"] if hasattr(torch.jit, "script") else []  # removed in PyTorch 2.16
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("program", [*SCRIPTED, "compiled.py"])
 def test_losses_are_scripted_and_compiled(program):
     python(PROGRAMS / program)  # which compares them with the eager losses
 
 
+@pytest.mark.expensive
 def test_a_strict_reader_of_the_metrics(tmp_path, tmp_path_factory):
     """A run that resumes without validation has no best score any more."""
     system = SYSTEMS["moge"]
@@ -83,18 +86,21 @@ def test_replaced_readers_are_called(tmp_path_factory):
     python(PROGRAMS / "own_reader.py", tiny_data(tmp_path_factory, "moge"))
 
 
+@pytest.mark.expensive
 def test_a_layer_outside_autocast(tmp_path_factory):
     videos = tiny_data(tmp_path_factory, "lbm") / "tapvid_davis.pkl"
     options = "--checkpoint small --device cpu --amp bf16 --no_check".split()
     python(PROGRAMS / "float32_layer.py", "--data", videos, *options)
 
 
+@pytest.mark.expensive
 def test_the_published_guidance(one_step, tmp_path, tmp_path_factory):
     python(*one_step("mvdiff", SYSTEMS["mvdiff"].validate, {"val.guidance": "[1.0,3.0]"}))
     data = tiny_data(tmp_path_factory, "mvdiff")
     python(PROGRAMS / "published_guidance.py", tmp_path / "run", data, tmp_path / "out")
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("options", [{}, {"ranks": 2}], ids=["one", "two"])
 def test_private_settings_of_a_host_project(options, one_step, tmp_path):
     python(PROGRAMS / "host_project.py", tmp_path / "host", *one_step("moge")[1:], **options)
@@ -102,6 +108,7 @@ def test_private_settings_of_a_host_project(options, one_step, tmp_path):
     assert 1 in runs.metrics(tmp_path / "run") and "mine/local_settings.py" not in kept
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name, program", [("moge", "seed_by_rank.py"), ("pi3", "large_index.py")])
 def test_a_program_on_two_ranks(name, program, one_step, tmp_path):
     python(PROGRAMS / program, *one_step(name)[1:], ranks=2)
@@ -127,16 +134,19 @@ def test_a_resumed_stereo_run_keeps_its_iterations(tmp_path):
     python(PROGRAMS / "iterations.py", resumed("stereo", tmp_path), tmp_path / "a.onnx")
 
 
+@pytest.mark.expensive
 def test_a_resumed_lbm_run_keeps_its_memory(tmp_path, tmp_path_factory):
     videos = tiny_data(tmp_path_factory, "lbm") / "tapvid_davis.pkl"
     assert memory_size(resumed("lbm", tmp_path, f"val.root={videos}", "val.memory_size=2")) == 20
 
 
+@pytest.mark.expensive
 def test_an_export_has_16_iterations(one_step, tmp_path):
     python(*one_step("stereo", {"val.iters": 32}))
     python(PROGRAMS / "iterations.py", tmp_path / "run", tmp_path / "a.onnx")
 
 
+@pytest.mark.expensive
 def test_a_named_set_has_its_published_memory(one_step, tmp_path):
     python(*one_step("lbm", SYSTEMS["lbm"].validate))
     assert memory_size(tmp_path / "run", "--dataset", "kinetics") == 36
@@ -145,6 +155,7 @@ def test_a_named_set_has_its_published_memory(one_step, tmp_path):
 # ------------------------------------------------------------------------------ programs of 0.10
 
 
+@pytest.mark.expensive
 def test_training_leaves_the_attributes_of_a_model_alone(one_step):
     python(PROGRAMS / "own_attributes.py", *one_step("lbm")[1:])
 
@@ -185,27 +196,32 @@ def beside_a_copy(program: str, version: str, name: str, folder: Path, *words: s
     python(shutil.copy(PROGRAMS / program, folder), *words, cwd=folder)
 
 
+@pytest.mark.expensive
 def test_an_edited_forward_beside_a_teacher(second_stage):
     indoors = f"data.datasets.0.path={PROGRAMS}/copy_with_mask.py:Masked"  # no image has sky
     assert "distilling mask" in python(PROGRAMS / "edited_forward.py", *second_stage(), indoors)
 
 
+@pytest.mark.expensive
 def test_the_encoders_rate_in_a_second_stage(second_stage, tmp_path):
     output = python(PROGRAMS / "second_stage_rate.py", *second_stage(trained_blocks=None))
     assert "config preset: base" in runs.log_of(tmp_path / "run")
     assert "decoder's learning rate" not in output
 
 
+@pytest.mark.expensive
 def test_the_normals_in_a_second_stage(second_stage, tmp_path):
     output = python(PROGRAMS / "second_stage_normals.py", *second_stage(normals=True))
     assert "config preset: base" in runs.log_of(tmp_path / "run")
     assert "no loss for label type" not in output
 
 
+@pytest.mark.expensive
 def test_each_worker_has_its_own_generator(one_step):
     python(PROGRAMS / "own_generator.py", *one_step("moge", {"max_steps": 4})[1:])
 
 
+@pytest.mark.expensive
 def test_a_copy_of_train_resumes_without_valid_mask(tmp_path):
     data = shutil.copytree(PROGRAMS.with_name("data"), tmp_path / "data")
     _, *words = stored_run("d59a467", "moge", data, tmp_path / "home")
@@ -223,6 +239,7 @@ def test_encoder_lr_sets_the_whole_second_group():
     python(PROGRAMS / "wider_encoder_group.py")
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     "version, name",
     [

@@ -44,6 +44,8 @@ from stereo.readers import read_truth, read_views
 sys.path.append(str(ROOT / "tests" / "released"))
 from archives import VERSIONS, find_archive, since
 
+pytestmark = pytest.mark.expensive
+
 SEEDS = range(int(os.environ["SEQUENCES"])) if "SEQUENCES" in os.environ else (0, 5)
 ROUNDS = 6
 SHAPE = 24, 32

@@ -106,6 +106,7 @@ def converted_clips(tmp_path, tmp_path_factory):
     return own
 
 
+@pytest.mark.expensive
 def test_lbm(converted_clips, check, classes, tmp_path, tmp_path_factory):
     clips = lbm_runs.clips(tmp_path_factory)
     script("lbm/tools/data.py", "prepare", clips / "movi_f", "--out", tmp_path / "prepared")
@@ -118,6 +119,7 @@ def test_lbm(converted_clips, check, classes, tmp_path, tmp_path_factory):
     assert re.search(r"problems? in 2 sequences", check("lbm", classes + "Clips", *SHORT))
 
 
+@pytest.mark.expensive
 def test_lbm_finds_wrong_tracks_in_the_held_out_videos(converted_clips, check):
     path = converted_clips / "tapvid_davis.pkl"
     videos = load_pickle(path)
@@ -152,6 +154,7 @@ def test_stereo(pairs, check, classes, tmp_path):
     assert re.search(r"problems? in 3 pairs", check("stereo", tmp_path / "public"))
 
 
+@pytest.mark.expensive
 def test_stereo_trains_without_the_pairs_that_check_lists(pairs, check, tmp_path):
     for file in ("train/left/disparity/0002.png", "val/left/disparity/0001.png"):
         (pairs / file).write_bytes(b"damaged")
@@ -192,6 +195,7 @@ def frames():
     return walk(2)
 
 
+@pytest.mark.expensive
 def test_pi3(frames, check, classes, tmp_path):
     for name in ("one", "val/two"):
         write_sequence(tmp_path / "own" / name, frames)

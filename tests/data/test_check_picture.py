@@ -30,6 +30,7 @@ def written(monkeypatch) -> list[str]:
     return texts
 
 
+@pytest.mark.expensive
 def test_converted_pairs_are_shown_by_their_source_names(tmp_path, written):
     source, out = tmp_path / "source", tmp_path / "out"
     script("stereo/tools/data.py", "textures", source, "--pairs", 2)

@@ -230,6 +230,7 @@ def test_wrong_disparities(write, key, value, said):
 RANDOM = "{'x': [random.random(), np.random.rand(), torch.rand(()).item()]}"
 
 
+@pytest.mark.expensive
 def test_random_choices_depend_on_the_position_only_in_training(write, tmp_path, capsys):
     path = write(f"Set = Items(lambda i: {RANDOM}, 2)") + "Set"
     held_out = UserSet(path).item(0).value("x")
@@ -259,6 +260,7 @@ def test_a_repeated_sample_of_moge_does_not_depend_on_its_first_visit(write):
     assert len(found) == 1
 
 
+@pytest.mark.expensive
 def test_a_run_resumes_as_it_began(write, tmp_path, tmp_path_factory, monkeypatch):
     text = "def read(i):\n    note(n := random.randrange(10**9))\n"
     path = write(text + "    return frame(n, valid_mask=LEFT)\nSet = Items(read, 1)") + "Set"
@@ -301,6 +303,7 @@ Set = Items(read)
 """
 
 
+@pytest.mark.expensive
 def test_a_class_that_seeds_itself_in_workers_gives_the_same_samples(write, tmp_path):
     read = reader_of(tmp_path, write(SEEDS_ITSELF) + "Set")
     assert loaded(read, range(4), workers=2) == loaded(read, range(4), workers=0)
@@ -314,6 +317,7 @@ WithFile = lambda: Set(open(__file__))
 """
 
 
+@pytest.mark.expensive
 def test_an_unseeded_split_is_shared_by_workers_or_reported(write, tmp_path):
     file = write(UNSEEDED)
     read = reader_of(tmp_path, file + "Set")
@@ -332,6 +336,7 @@ def test_items_that_differ_between_ranks_are_reported(write, tmp_path, tmp_path_
     assert "Set[0] differs between ranks 0 and 1" in (tmp_path / "run/log.txt").read_text()
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     ("train", "val", "overlaps"),
     [
@@ -353,6 +358,7 @@ def test_validation_items_in_another_class(write, tmp_path, capsys, train, val, 
 # ------------------------------------------------------------------------------ sequences
 
 
+@pytest.mark.expensive
 def test_frames_with_lost_poses_are_replaced(write):
     text = "lost = frame(pose=np.full((4, 4), -np.inf))\n"
     dataset = Mixture(write(text + "Set = [[lost, *[frame()] * 3, lost, frame(), lost]]") + "Set")
@@ -361,6 +367,7 @@ def test_frames_with_lost_poses_are_replaced(write):
         assert sorted(dataset.read((position, 4, 28, 28))["frames"]) == [1, 2, 3, 5]
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(("frames", "views"), one_of([(2, 4), (6, 8)], (2, 4)))
 def test_each_frame_is_used_before_any_repeats(write, frames, views):
     dataset = Mixture(write(f"Set = [[frame()] * {frames}]") + "Set", augment=False)

@@ -22,6 +22,7 @@ def photos() -> list[np.ndarray]:
     return [np.rint(image.clip(0, 255)).astype(np.uint8) for image in fine]
 
 
+@pytest.mark.expensive
 def test_disparities_of_a_collage_fit_both_views(photos):
     for seed in range(4):
         views, truths = collage(np.random.default_rng(seed), photos)
@@ -35,6 +36,7 @@ def test_disparities_of_a_collage_fit_both_views(photos):
         assert np.median(abs(sgbm(*views, truths[0]) - truths[0])) < 0.5
 
 
+@pytest.mark.expensive
 def test_tracks_of_a_collage_keep_their_colours(photos):
     for seed in range(4):
         video, tracks, hidden = clip(np.random.default_rng(seed), photos, 5, (96, 128))
@@ -48,6 +50,7 @@ def test_tracks_of_a_collage_keep_their_colours(photos):
         assert len(change) > 50 and np.median(change) < 0.5 * np.median(others)
 
 
+@pytest.mark.expensive
 def test_the_commands_write_what_trainings_read(photos, tmp_path):
     for number, photo in enumerate(photos):
         write_image(tmp_path / "photos" / f"{number}.png", photo)

@@ -96,6 +96,7 @@ def test_a_second_command_is_refused_and_a_killed_one_leaves_no_lock(command, tm
     assert len(everything_in(out)) > 1 and not list(out.rglob("lock"))
 
 
+@pytest.mark.expensive
 def test_mvdiff_writes_a_cache_only_once_at_a_time(tmp_path):
     data = shutil.copytree(runs.ROOT / "tests/released/data/mvdiff", tmp_path / "data")
     words = ["mvdiff/tools/data.py", "cache", tmp_path / "cache", "--data", data]
@@ -193,6 +194,7 @@ def test_a_set_that_was_killed_while_files_moved_survives_wrong_commands(project
         assert project.contents() == before
 
 
+@pytest.mark.expensive
 def test_the_labels_of_a_clip_are_identified_by_all_its_frames(tmp_path):
     for mouse in (1, 2):
         for frame in range(2):
@@ -205,6 +207,7 @@ def test_the_labels_of_a_clip_are_identified_by_all_its_frames(tmp_path):
     assert "was made from" in output
 
 
+@pytest.mark.expensive
 def test_labels_of_0_13_accept_their_moved_frames_and_no_others(tmp_path):
     archive = runs.ROOT / "tests/released/d2b4151/lbm/results.tar.xz"
     shutil.unpack_archive(archive, tmp_path, filter="data")
@@ -216,6 +219,7 @@ def test_labels_of_0_13_accept_their_moved_frames_and_no_others(tmp_path):
     runs.script("lbm/infer.py", moved / "left", "--out", tmp_path / "out2", *words)
 
 
+@pytest.mark.expensive
 def test_stereos_export_keeps_the_comments_of_a_config_beside_it(tmp_path):
     export = "stereo/tools/convert.py", "-i", "small", "-o", tmp_path / "model.pth"
     runs.script(*export)

@@ -246,6 +246,7 @@ def pairs(folder, disparity):
     return folder
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     "mark", one_of([np.nan, -999, -9999, -32768, np.finfo(np.float32).min], -9999)
 )
@@ -263,6 +264,7 @@ def test_negative_disparities_are_counted_and_the_offset_keeps_them(mark, tmp_pa
     assert not found[:8].any()
 
 
+@pytest.mark.expensive
 def test_disparities_below_a_pixel_keep_their_precision(tmp_path):
     disparity = np.tile(np.linspace(0.05, 0.6, 64), (48, 1))
     stereo_tool.convert(list_pairs(pairs(tmp_path / "in", disparity)), tmp_path / "out")
@@ -296,6 +298,7 @@ def test_recode_counts_negative_disparities(tmp_path, capsys):
     assert "dropped (50.0% negative" in capsys.readouterr().out
 
 
+@pytest.mark.expensive
 def test_stereo_compares_the_labels_with_the_images(tmp_path, capsys):
     source = invariances.write_pairs(tmp_path / "in", Change(), 2)
     for path in (source / "disparity").iterdir():
@@ -317,6 +320,7 @@ def video(folder, shown, place=5.0):
     return folder
 
 
+@pytest.mark.expensive
 def test_clips_begin_where_points_appear(tmp_path, capsys):
     out = tmp_path / "out"
     assert lbm_tool.convert(video(tmp_path / "a", np.arange(34) >= 2), out) == (["a_0002"], [])

@@ -96,6 +96,7 @@ def test_changed_clips_get_a_command_that_renews_them(home, out):
     assert (out / "a/frames.jpg.npz").exists() and said(list_sequences, out) == ""
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("ranks", [0, pytest.param(2, marks=pytest.mark.slow)])
 def test_the_warning_is_in_the_log_once(home, ranks):
     root = write_clips(home / "clips", "ab")
@@ -321,6 +322,7 @@ def test_prepared_objects_whose_renderings_are_gone_are_set_aside(home):
     assert list(MultiViewDataset(str(out), resolution=16, num_views=4).names) == ["c", "d"]
 
 
+@pytest.mark.expensive
 def test_latents_follow_their_objects_from_any_directory(home):
     root, cache = write_objects(home / "objects", "ab"), home / "latents"
     (home / "options.yaml").write_text("seed: 3\n")
@@ -337,6 +339,7 @@ def test_latents_follow_their_objects_from_any_directory(home):
     assert list(dataset.names) == ["b", "c"] and list(first_images(dataset.cache, "bc")) == ids
 
 
+@pytest.mark.expensive
 def test_latents_of_other_objects_are_refused_only_on_proof(home, monkeypatch):
     chairs, cache = write_objects(home / "chairs", "ab"), home / "latents"
     script(MVDIFF, "cache", cache, *OPTIONS, "--data", chairs)
@@ -374,6 +377,7 @@ LABELS = {
 }
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("system", one_of(LABELS, "moge"))
 def test_labels_of_other_images_with_the_same_names_are_refused(tmp_path, system):
     def label(name: str, code: int = 0) -> str:

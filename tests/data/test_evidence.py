@@ -404,6 +404,7 @@ def cut_out(path, seed):
     return path
 
 
+@pytest.mark.expensive
 def test_what_is_transparent_does_not_come_back(tmp_path):
     first, visible = read_visible(cut_out(tmp_path / "a" / "0.png", 1))
     second, _ = read_visible(cut_out(tmp_path / "a" / "1.png", 2))

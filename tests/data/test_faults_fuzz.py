@@ -6,6 +6,7 @@ import pytest
 from runs import run
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("part", [0, pytest.param(1, marks=pytest.mark.slow)])
 def test_damaged_files_are_refused_by_name_and_do_no_harm(tmp_path, part):
     words = f"--rounds 1 --examples 10 --seed {part}".split()

@@ -70,6 +70,7 @@ def test_a_camera_file_is_parsed_again_only_when_it_changes(is_old, tmp_path, mo
     assert parses.call_count <= 4
 
 
+@pytest.mark.expensive
 def test_the_range_of_many_16_bit_series_is_measured_once(tmp_path, monkeypatch):
     paths = [tmp_path / f"scene{n}" / "0.png" for n in range(300)]
     for path in paths:

@@ -111,6 +111,7 @@ def assert_converted(system, change, out):
     assert np.abs(image.astype(int) - true.image).mean() < 3  # JPEG
 
 
+@pytest.mark.expensive
 @table(lbm="portrait", pi3="utm_origin")
 def test_convert_keeps_the_labels_and_check_accepts_them(system, name, tmp_path, capsys):
     change = CHANGES[name]

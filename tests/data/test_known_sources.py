@@ -166,6 +166,7 @@ def test_another_val_acts_and_names_what_moves(project):
     assert "moved from validation to training to match --val: b" in project.convert()
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("system", ["stereo", "pi3"])
 def test_a_command_that_fails_does_not_move_the_split(project, monkeypatch):
     project.add("b", "c")
@@ -398,6 +399,7 @@ def test_poses_that_are_repaired_in_place_are_found(project):
         assert len(pi3_tool.RGBDFolder(project.out / "val").numbers(0)) == count
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("system", ["lbm", "moge", "pi3"])
 def test_a_raised_val_acts_on_one_of_two_sources_without_a_record(project):
     project.add("y", "z")

@@ -317,6 +317,7 @@ def test_check_reads_on_its_workers(name, tmp_path, tmp_path_factory, monkeypatc
         importlib.import_module(f"{name}.tools.data").main()
 
 
+@pytest.mark.expensive
 def test_a_check_of_some_pairs_says_how_many(tmp_path):
     rng = np.random.default_rng(0)
     for number in range(10):

@@ -47,6 +47,7 @@ def warnings_in(output):
     ]
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", one_of(NAMES, "pi3", "mvdiff"))
 def test_a_copy_of_the_training_data_is_recognised(name, tmp_path, tmp_path_factory):
     data = tiny_data(tmp_path_factory, name)
@@ -61,6 +62,7 @@ def test_a_copy_of_the_training_data_is_recognised(name, tmp_path, tmp_path_fact
     assert f"evaluation samples were trained on in {tmp_path / 'run'}" in line
 
 
+@pytest.mark.expensive
 def test_earlier_training_data_is_remembered(tmp_path, tmp_path_factory):
     """In week 2, a training image is held out under another name."""
     data = shutil.copytree(tiny_data(tmp_path_factory, "moge"), tmp_path / "data")
@@ -94,6 +96,7 @@ def test_earlier_training_data_is_remembered(tmp_path, tmp_path_factory):
         assert b"renamed" not in file.read_bytes() and b"%d" % checksum not in file.read_bytes()
 
 
+@pytest.mark.expensive
 def test_reference_samples_are_compared_with_the_replay(tmp_path, tmp_path_factory):
     data = tiny_data(tmp_path_factory, "moge")
     other = Path(__file__).parents[1] / "released/data/moge"
@@ -187,6 +190,7 @@ def test_the_digest_of_labels_follows_their_content_only(tmp_path, monkeypatch):
     assert digest() == digest() == copy() == "" and len(lines) == 2
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", one_of(NAMES, "lbm", "moge"))
 def test_each_trainer_records_its_held_out_files(name, tmp_path, tmp_path_factory):
     data = tiny_data(tmp_path_factory, name)

@@ -357,6 +357,7 @@ def convert(source: Path, out: Path, *options, code: int = 0) -> list[dict]:
     return [moge_readers.read_instance(out / name) for name in moge_readers.read_index(out)]
 
 
+@pytest.mark.expensive
 def test_moge_gets_the_same_from_both_layouts(root, views, capsys):
     K = views[0]["K"] / [[SIZE[1]], [SIZE[0]], [1]]
     layouts = {"wai": (np.inf, "depth_unit: 1}")}
@@ -372,6 +373,7 @@ def test_moge_gets_the_same_from_both_layouts(root, views, capsys):
     assert first.read_bytes() == (root / "wai/yard/images/0000.jpg").read_bytes()
 
 
+@pytest.mark.expensive
 def test_moge_converts_what_pi3_reads(tmp_path, capsys):
     rooms = convert(write_scannet(tmp_path / "rooms"), tmp_path / "a", "--stride", 2)
     # Of the training split

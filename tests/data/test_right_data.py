@@ -112,6 +112,7 @@ def moge_line(root, **options):
     return MoGeDataset(root, **options).sources[0].check()
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 13))]
 )
@@ -182,6 +183,7 @@ KINDS = {
 }
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("kind", one_of(KINDS, "horizon"))
 def test_hard_films_get_no_warning(tmp_path, kind):
     frames = [frame | KINDS[kind](frame, time) for time, frame in enumerate(walk())]
@@ -190,6 +192,7 @@ def test_hard_films_get_no_warning(tmp_path, kind):
     assert "WARNING" not in moge_line(write_moge(tmp_path / "moge", frames))
 
 
+@pytest.mark.expensive
 def test_things_that_move_may_fill_the_images(tmp_path):
     """Two spinning balls hold nine in ten of the matched points."""
     rng = np.random.default_rng(11)
@@ -226,6 +229,7 @@ def test_holes_with_the_largest_depth_are_named_beside_a_surface_that_is_nearly_
     assert "mark unknown pixels" in fault
 
 
+@pytest.mark.expensive
 def test_hard_pairs_get_no_warning():
     left, right, truth = stereo_pair(0)
     rng = np.random.default_rng(0)
@@ -240,6 +244,7 @@ def test_hard_pairs_get_no_warning():
     assert stereo_agreement.check(left, right, np.uint16(256 * (truth + 0.6))).codec == "div:256"
 
 
+@pytest.mark.expensive
 def test_things_that_move_before_a_fixed_camera_get_no_warning():
     rng = np.random.default_rng(1)
     clip = clip_of(rng, *film(rng, (96, 128), "still", moving=0.6, count=12), points=256)
@@ -298,6 +303,7 @@ def test_pi3_names_and_excludes_a_bad_sequence_and_stops_for_a_bad_set(tmp_path)
         call(pi3_eval.main, "--data", root / "s1")
 
 
+@pytest.mark.expensive
 def test_transposed_rotations_stop_a_run(tmp_path):
     frames = [frame | {"cam_to_world": frame["cam_to_world"].copy()} for frame in walk()]
     for frame in frames:
@@ -307,6 +313,7 @@ def test_transposed_rotations_stop_a_run(tmp_path):
         pi3_agreement.check([RGBDFolder(root)])
 
 
+@pytest.mark.expensive
 def test_moge_names_and_excludes_a_bad_image(tmp_path):
     frames = [synth.moge.view(0, index, (120, 160)) for index in range(6)]
     frames[2] = frames[2] | {"depth": frames[2]["depth"][::-1]}
@@ -337,6 +344,7 @@ def test_stereo_names_and_excludes_a_bad_pair_and_stops_for_a_bad_set(tmp_path):
         StereoSet(str(write_stereo(tmp_path / "doubled", pairs))).check(1000)
 
 
+@pytest.mark.expensive
 def test_stereo_never_refuses_a_named_benchmark(tmp_path, capsys):
     left, right, truth = stereo_pair(0)
     files = {"image_2": right, "image_3": left, "disp_occ_0": np.uint16(256 * truth)}
@@ -367,6 +375,7 @@ def test_lbm_names_and_excludes_a_bad_clip_and_never_refuses_a_published_set(tmp
     assert "WARNING" in lbm_eval.check(tmp_path, "davis", "--unchecked")
 
 
+@pytest.mark.expensive
 def test_mvdiff_names_and_excludes_a_bad_object_and_stops_for_a_bad_set(tmp_path):
     views = synth.mvdiff.views(7, 0, 48, chair=True)
     exchanged = views | {"left": views["right"], "right": views["left"]}

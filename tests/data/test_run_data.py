@@ -11,6 +11,8 @@ from systems import NAMES, SYSTEMS, tiny_data
 
 from common.sets.opened import RunData
 
+pytestmark = pytest.mark.expensive
+
 # What lists the samples of a data set, and a set in the layout that replay and val.keep take
 LISTERS = {
     "lbm": ("lbm.dataset.list_sequences", "movi_f"),

@@ -148,6 +148,7 @@ def test_a_replaced_image_is_set_aside_with_its_labels(project, stored):
     assert len(set_aside(project)) == 1 and not lost(project, stored)
 
 
+@pytest.mark.expensive
 @with_systems(["stereo"], "stereo")
 def test_the_pairs_of_a_removed_scene_are_set_aside(project, stored):
     project.add("c", "d")
@@ -210,6 +211,7 @@ STOPS = one_of([(*case, 4) for case in [*STOPS, ("mvdiff", "bad disk")]], ("lbm"
 STOPS += [pytest.param(*case, 12, marks=pytest.mark.slow) for case in product(ALL, ERRORS)]
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("system, error, places", STOPS)
 def test_a_command_that_is_stopped_and_repeated_loses_nothing(project, stored, error, places):
     first = shutil.copytree(project.out, project.out.with_name("first"))
@@ -229,6 +231,7 @@ def test_a_command_that_is_stopped_and_repeated_loses_nothing(project, stored, e
         assert not lost(project, stored) and samples_in(project.out) == expected, number
 
 
+@pytest.mark.expensive
 @with_systems(["moge", "pi3"], "pi3")
 def test_a_stopped_command_with_a_larger_stride_hides_no_loss(project, stored):
     """It records only every second image, while the set still has all."""
@@ -281,6 +284,7 @@ def test_a_source_that_is_too_short_to_convert_leaves_its_samples(project, store
 # ------------------------------------------------------------------------------ older sets
 
 
+@pytest.mark.expensive
 @with_systems(ALL, "lbm", "pi3")
 def test_a_set_without_a_record_of_sources_loses_nothing(project, stored):
     (project.out / ".written/sources.jsonl").unlink()
@@ -315,6 +319,7 @@ def test_a_set_of_a_released_version_loses_nothing(project, version, tmp_path):
     assert not lost(project, before)
 
 
+@pytest.mark.expensive
 @with_systems(["pi3"], "pi3")
 def test_a_divided_capture_of_0_13_is_unchanged_with_its_stride(project):
     """That version also recorded the images that --stride skips."""
@@ -347,6 +352,7 @@ def test_overwrite_sets_nothing_aside(project, stored):
     assert not (project.out / ASIDE).exists()
 
 
+@pytest.mark.expensive
 @with_systems(ALL, "lbm", "moge")
 def test_nothing_is_set_aside_while_the_source_has_all_images(project):
     def convert(*words, val=1):
@@ -373,6 +379,7 @@ def test_nothing_is_set_aside_while_the_source_has_all_images(project):
 # ------------------------------------------------------------------------------ who sees it
 
 
+@pytest.mark.expensive
 @with_systems(ALL, "lbm")
 def test_no_reader_index_or_pack_sees_what_is_set_aside(project, stored, tmp_path):
     """They find the same with it, and once it is deleted."""
@@ -421,6 +428,7 @@ def test_a_recording_without_its_first_frame_is_the_same_with_a_stride(project):
     assert not lost(project, before)
 
 
+@pytest.mark.expensive
 @with_systems(["pi3"], "pi3")
 def test_a_colmap_project_may_get_its_dense_maps_later(project):
     write_colmap(project.source / "a", walk(3), "txt")

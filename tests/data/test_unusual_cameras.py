@@ -219,6 +219,7 @@ def converts_and_passes(tmp_path, capsys, *options):
     return read_instance(out / "s/000")
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     ("unit", "scale"), one_of([(300, 1), (2e5, 1), (1e-5, 1), (15, 1000), (1, 0.001)], (300, 1))
 )
@@ -235,6 +236,7 @@ def test_an_unusual_unit_can_be_confirmed(unit, scale, tmp_path, capsys):
     np.testing.assert_allclose(found, invariances.view(change, 0.0).depth / scale, rtol=1e-3)
 
 
+@pytest.mark.expensive
 def test_whole_metres_can_be_confirmed(tmp_path, capsys):
     invariances.write_sequence(tmp_path / "s", SMALL._replace(unit=1000), 2)
     for path in (tmp_path / "s/depth").iterdir():
@@ -245,12 +247,14 @@ def test_whole_metres_can_be_confirmed(tmp_path, capsys):
     assert converts_and_passes(tmp_path, capsys, "--depth_scale", 1, *options)["depth"].min() > 1500
 
 
+@pytest.mark.expensive
 def test_depth_without_a_unit_may_have_any_size(tmp_path, capsys):
     invariances.write_sequence(tmp_path / "s", SMALL._replace(unit=1000), 2)
     (tmp_path / "s/scene.json").write_text('{"metric": false}')
     assert not converts_and_passes(tmp_path, capsys)["metric"]
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("centre", [(0.06, 0.13), (0.25, 0.25), (-0.2, 0.38), (0.67, 0.9)])
 def test_a_tile_can_be_confirmed(centre, tmp_path, capsys):
     change = SMALL._replace(focal=(220.0, 220.0), centre=centre)
@@ -261,6 +265,7 @@ def test_a_tile_can_be_confirmed(centre, tmp_path, capsys):
     np.testing.assert_allclose(found[:2, 2], centre, atol=1e-6)
 
 
+@pytest.mark.expensive
 def test_the_size_in_a_camera_file_confirms_no_principal_point(tmp_path, capsys):
     """The images were halved, and the file has their new size with the old intrinsics."""
     source = invariances.write_sequence(tmp_path / "s", SMALL, 2)
@@ -273,6 +278,7 @@ def test_the_size_in_a_camera_file_confirms_no_principal_point(tmp_path, capsys)
     assert call(moge_tool.main, "check", tmp_path / "out", "--out", tmp_path / "check.png") == 1
 
 
+@pytest.mark.expensive
 def test_pi3_names_the_option_that_trains_on_tiles(tmp_path, capsys):
     change = SMALL._replace(focal=(220.0, 220.0), centre=(0.06, 0.13))
     source = invariances.write_sequence(tmp_path / "s", change, 2)
@@ -293,6 +299,7 @@ def test_a_narrow_view_is_read(tmp_path, capsys):
     assert 'add "confirmed": ["intrinsics"] to meta.json' in capsys.readouterr().out
 
 
+@pytest.mark.expensive
 def test_a_large_skew_is_removed(tmp_path, capsys):
     source = invariances.write_sequence(tmp_path / "s", SMALL._replace(skew=11.0), 2)
     pi3_agreement.frames_of(RGBDFolder(source), 0)(0)

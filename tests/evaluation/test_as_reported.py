@@ -62,6 +62,7 @@ SHORT = "init=small data.replay=0 data.check=false val.keep=off val.first=false 
 SHORT += " max_steps=2 validate_every=1 workers=0"
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("system", one_of(CASES, "moge"))
 def test_eval_gives_the_best_column(system, tmp_path):
     case = CASES[system]

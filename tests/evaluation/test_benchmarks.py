@@ -127,6 +127,7 @@ def test_robotap_has_arrays_of_mediapy(protocol, tmp_path, monkeypatch):
     assert np.array_equal(load_pickle(tmp_path / "split.pkl")["video"], video)
 
 
+@pytest.mark.expensive
 def test_typed_options_count_and_are_reported(tmp_path, evaluate):
     """With the real network."""
     write_tapvid(tmp_path / "tapvid_davis.pkl", [1] * 30)
@@ -250,6 +251,7 @@ def test_stereo(name, count, error, expected, perfect, pairs, evaluate, monkeypa
         assert names == ["MiddEval3/trainingH/s0", "MiddEval3/trainingH/s1"]
 
 
+@pytest.mark.expensive
 def test_stereo_with_all_pairs_other_sizes_or_no_masks(tmp_path, evaluate, monkeypatch):
     predict_with_error(monkeypatch, 0)
     for number in range(15):
@@ -336,6 +338,7 @@ def ten_sets(tmp_path_factory):
     return root
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", one_of(MOGE, "moge2", "fov"))
 def test_moge(name, ten_sets, evaluate, monkeypatch):
     """Depth is 30 % too large in KITTI and 10 % in HAMMER, and exact in the others."""
@@ -383,6 +386,7 @@ def test_the_first_command_of_the_manual(ten_sets, tmp_path):
     assert len(COMMANDS) == 2  # the other renders the fixture `gso`
 
 
+@pytest.mark.expensive
 def test_moge_counts_sets_and_images(tmp_path, evaluate, monkeypatch):
     predict_scaled(monkeypatch, {})
     write_moge(tmp_path / "iBims-1", count=3)
@@ -472,6 +476,7 @@ def sample_with_error(monkeypatch, side=256):
     monkeypatch.setattr(mvdiff.MultiViewDataset, "check", forbidden)
 
 
+@pytest.mark.expensive
 def test_mvdiff_without_the_package_for_lpips(gso, evaluate, monkeypatch):
     sample_with_error(monkeypatch)
     monkeypatch.setitem(sys.modules, "lpips", None)
@@ -486,6 +491,7 @@ def test_mvdiff_without_the_package_for_lpips(gso, evaluate, monkeypatch):
         call(mvdiff.main, "--checkpoint", "small", "--data", gso, "--lpips")
 
 
+@pytest.mark.expensive
 def test_mvdiff_with_lpips(gso, evaluate, monkeypatch, random_vgg):
     sample_with_error(monkeypatch, side=16)
     content, _ = evaluate(mvdiff, "gso", gso, "--resolution", 16)
@@ -529,6 +535,7 @@ runpy.run_path(sys.argv[0], run_name="__main__")
 """
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     "system",
     ["mvdiff", *(pytest.param(name, marks=pytest.mark.slow) for name in ("lbm", "stereo", "moge"))],

@@ -230,6 +230,7 @@ def test_a_failure_never_improves_a_score(system, seed, healthy, evaluate, netwo
     check_named(after[1], names, [names[sample]])
 
 
+@pytest.mark.expensive
 def test_stereo_does_not_hide_a_failure_by_refining_it(evaluate, networks):
     networks.fail(1)
     content, said = evaluate("stereo", "--refine")
@@ -239,6 +240,7 @@ def test_stereo_does_not_hide_a_failure_by_refining_it(evaluate, networks):
     check_named(said, rows, [name], "small")
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     ("system", "outputs"),
     [
@@ -269,6 +271,7 @@ def test_a_failure_never_improves_a_benchmark(system, healthy, evaluate, network
     check_named(after[1], names, names[1:2])
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("system", SYSTEMS)
 def test_a_failure_is_a_miss_or_leaves_the_mean_undefined(system, healthy, evaluate, networks):
     _, rows = means_and_rows(system, healthy(system)[0])
@@ -282,6 +285,7 @@ def test_a_failure_is_a_miss_or_leaves_the_mean_undefined(system, healthy, evalu
     check_named(said, rows, [first, last], method_of(system))
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("system", one_of(SYSTEMS, "pi3"))
 def test_a_network_that_always_fails_is_named(system, evaluate, networks):
     networks.fail(0, 1, 2)
@@ -293,6 +297,7 @@ def test_a_network_that_always_fails_is_named(system, evaluate, networks):
 # ------------------------------------------------------------------------------ other failures
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("options", [(), BENCHMARKS["pi3"]], ids=["own", "benchmark"])
 def test_pi3_counts_collapsed_cameras_as_a_failure(options, healthy, evaluate, networks):
     def collapse(out):
@@ -324,6 +329,7 @@ class Baseline:
 """
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("value", one_of(["inf", "nan"], "inf"))
 def test_moge_scores_a_baseline_with_holes_on_all_images(value, evaluate, tmp_path):
     results = []
@@ -398,6 +404,7 @@ def evaluate_stereo_form(form, folder, *options):
     return runs.script("stereo/eval.py", "--data", folder, *words)
 
 
+@pytest.mark.expensive
 def test_stereo_advises_the_option_that_has_the_protocol_of_scene_flow(tmp_path):
     said = evaluate_stereo_form("sceneflow", tmp_path)
     assert lines_with(said, "2 pairs") and "--dataset" in said
@@ -406,6 +413,7 @@ def test_stereo_advises_the_option_that_has_the_protocol_of_scene_flow(tmp_path)
     )
 
 
+@pytest.mark.expensive
 def test_stereo_does_not_claim_the_occluded_pixels_of_sintel(tmp_path):
     said = evaluate_stereo_form("sintel", tmp_path, "--mask", "all")
     assert lines_with(said, "12.5 %") and "all pixels" not in said, said
@@ -421,6 +429,7 @@ def test_lbm_writes_its_baselines_to_a_table_too(evaluate):
     assert len(rows) == 9 and found == pytest.approx(expected)
 
 
+@pytest.mark.expensive
 def test_moge_runs_a_baseline_that_has_the_name_of_the_weights(healthy, evaluate, tmp_path):
     (tmp_path / "small.py").write_text(BASELINE.format(holes=(), value="nan"))
     content, _ = evaluate("moge", "--baselines", "--baseline", tmp_path / "small.py")

@@ -105,6 +105,7 @@ def score_pi3(evaluate, tmp_path, monkeypatch):
     return run
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", one_of([*CHANGES, "zoom", "tripod"], "off_centre", "tripod"))
 def test_pi3_scores_the_truth_perfectly(name, score_pi3):
     change = (CHANGES | {"zoom": Change(zoom=1.6), "tripod": TRIPOD})[name]
@@ -125,6 +126,7 @@ def test_pi3_scores_the_truth_perfectly(name, score_pi3):
             assert value < limit, key
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     "change",
     [
@@ -153,6 +155,7 @@ def test_pi3_removes_scale_and_shift_but_no_inversion(unit):
     assert depth_errors(9 - depth / unit, depth, exact=True)["abs_rel"] > 0.1
 
 
+@pytest.mark.expensive
 def test_pi3_leaves_out_what_a_tripod_does_not_define(score_pi3):
     scores, validated, screen = score_pi3(TRIPOD, "--width", 112, "--baselines", is_exact=False)
     for found in (scores, validated):
@@ -196,6 +199,7 @@ def test_a_pi3_run_on_a_tripod_keeps_its_measure(first_format, tmp_path, monkeyp
     assert table["auc@30"] == pytest.approx(best["auc@30"])
 
 
+@pytest.mark.expensive
 def test_pi3_keeps_the_published_alignment_where_it_is_asked_for(score_pi3):
     options = (Change(unit=1000.0), "--width", 112, "--align_pixels", 2000)
     exact = score_pi3(*options, is_exact=False)[0]
@@ -204,6 +208,7 @@ def test_pi3_keeps_the_published_alignment_where_it_is_asked_for(score_pi3):
     assert typed["acc"] != pytest.approx(exact["acc"], rel=1e-3)
 
 
+@pytest.mark.expensive
 def test_pi3_eval_sees_the_views_of_infer(tmp_path):
     folder = invariances.write_sequence(tmp_path / "room", Change(), 4)
     for name, other in (("001", "portrait"), ("002", "wide")):
@@ -222,6 +227,7 @@ def test_pi3_eval_sees_the_views_of_infer(tmp_path):
     assert K[0, 0] / K[1, 1] > 2
 
 
+@pytest.mark.expensive
 def test_pi3_counts_what_it_leaves_out(score_pi3):
     _, _, screen = score_pi3(Change(), "--width", 112, "--max_depth", 3, "--max_frames", 3)
     share = np.mean([frame.depth >= 3 for frame in invariances.views(Change(), 4)[:3]])
@@ -277,6 +283,7 @@ def score_moge(evaluate, tmp_path, monkeypatch):
     return run
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", one_of(CHANGES, "off_centre"))
 def test_moge_scores_the_truth_perfectly(name, score_moge):
     scores, screen = score_moge(CHANGES[name])
@@ -287,6 +294,7 @@ def test_moge_scores_the_truth_perfectly(name, score_moge):
     assert "labels are ignored" not in screen
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("unit", one_of(UNITS, UNITS[0]))
 def test_moge_scores_a_mistake_alike_in_any_unit(unit, score_moge):
     factor = ripple((192, 256))
@@ -296,6 +304,7 @@ def test_moge_scores_a_mistake_alike_in_any_unit(unit, score_moge):
     assert found == pytest.approx(usual, rel=5e-3, abs=1e-5)
 
 
+@pytest.mark.expensive
 def test_moge_leaves_out_what_the_data_does_not_define(score_moge):
     depth = np.full((192, 256), np.nan, np.float32)
     depth[::3, ::3] = 2.0
@@ -305,6 +314,7 @@ def test_moge_leaves_out_what_the_data_does_not_define(score_moge):
     assert "boundary.radius1_f1 is not available for 1 of 1 images" in screen
 
 
+@pytest.mark.expensive
 def test_moge_scores_low_edges_perfectly_unless_published(score_moge, tmp_path):
     depth = np.full((192, 256), 2.0, np.float32)
     depth[:, 100:] = 2.2
@@ -317,6 +327,7 @@ def test_moge_scores_low_edges_perfectly_unless_published(score_moge, tmp_path):
     assert row["boundary.radius1_f1"] < 0.2
 
 
+@pytest.mark.expensive
 def test_moge_counts_what_it_leaves_out(score_moge, monkeypatch):
     """The square view lacks a quarter of the image, and here half of its labels lie at edges."""
     upper_half = lambda depth: (depth > 0) & (np.arange(96) < 48)[:, None]
@@ -362,6 +373,7 @@ def know_disparities(monkeypatch, change, shift=0.0):
     monkeypatch.setattr(stereo.eval, "match", match)
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", one_of(WITHOUT_UNIT, "portrait"))
 def test_stereo_scores_the_truth_perfectly(name, evaluate, tmp_path, monkeypatch):
     know_disparities(monkeypatch, CHANGES[name])
@@ -371,6 +383,7 @@ def test_stereo_scores_the_truth_perfectly(name, evaluate, tmp_path, monkeypatch
     assert not re.search("left out|skipped|ignored|not available", screen)
 
 
+@pytest.mark.expensive
 def test_stereo_counts_labels_and_its_advice_holds(evaluate, tmp_path, monkeypatch):
     change = Change(focal=(900.0, 900.0))
     know_disparities(monkeypatch, change)
@@ -395,6 +408,7 @@ def test_stereo_counts_labels_and_its_advice_holds(evaluate, tmp_path, monkeypat
         evaluate(stereo.eval, data)
 
 
+@pytest.mark.expensive
 def test_stereo_counts_negative_labels(evaluate, tmp_path, monkeypatch):
     know_disparities(monkeypatch, Change())
     data = invariances.write_pairs(tmp_path / "d", Change())
@@ -412,6 +426,7 @@ def infer_stereo(capsys, data, out, *options):
     return capsys.readouterr().out
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     "name", one_of([name for name in CHANGES if name not in ("skew", "utm_origin")], "fx_not_fy")
 )
@@ -433,6 +448,7 @@ def test_stereo_results_give_the_depth(name, tmp_path, monkeypatch, capsys):
     np.testing.assert_allclose(points, expected, atol=1e-4 * change.unit)
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("format", one_of(["pfm", "npz", "png"], "png"))
 def test_stereo_negative_disparities_read_back_or_warn(format, tmp_path, monkeypatch, capsys):
     truth = np.tile(np.linspace(20, -20, 256, dtype=np.float32).round(), (192, 1))
@@ -453,6 +469,7 @@ def test_stereo_negative_disparities_read_back_or_warn(format, tmp_path, monkeyp
         assert np.load(file)["visible"][0, [5, 128, 250]].tolist() == [False, True, False]
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     ("turns", "way"), one_of([(1, "clockwise"), (-1, "counterclockwise")], (1, "clockwise"))
 )
@@ -496,6 +513,7 @@ def score_lbm(evaluate, tmp_path, monkeypatch):
     return run
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     "name", one_of(["unchanged", "portrait", "wide", "off_centre", "fx_not_fy"], "portrait")
 )
@@ -505,6 +523,7 @@ def test_lbm_scores_the_truth_perfectly(name, score_lbm):
     assert not re.search("left out|skipped|ignored|not available", screen)
 
 
+@pytest.mark.expensive
 def test_lbm_leaves_out_what_the_data_does_not_define(score_lbm):
     visible = np.zeros((6, 64), bool)
     visible[0] = True
@@ -566,6 +585,7 @@ def half_white(image, name):
     return image
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("change", one_of([None, half_white], half_white))
 def test_mvdiff_scores_the_truth_perfectly(change, score_mvdiff):
     scores, screen = score_mvdiff(change)
@@ -581,6 +601,7 @@ def test_mvdiff_scores_the_truth_perfectly(change, score_mvdiff):
         assert scores["iou_color"] < 0.8 and "the overlap metrics ignore" in screen
 
 
+@pytest.mark.expensive
 def test_mvdiff_overlaps_notice_a_mistake(score_mvdiff):
     scores, _ = score_mvdiff(generate=lambda batch: batch["targets"].roll(5, -1) / 2 + 0.5)
     assert scores["overlap_normal"] == pytest.approx(scores["iou_normal"], abs=0.03)
@@ -589,6 +610,7 @@ def test_mvdiff_overlaps_notice_a_mistake(score_mvdiff):
         score_mvdiff(generate=lambda batch: batch["targets"] * torch.nan)
 
 
+@pytest.mark.expensive
 def test_mvdiff_says_where_infer_would_reframe(score_mvdiff):
     _, screen = score_mvdiff(lambda image, _: np.roll(image, len(image) // 10, 0))
     assert "2 of the first 2 objects are off centre" in screen

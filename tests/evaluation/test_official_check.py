@@ -120,6 +120,7 @@ def errors_in(output: str) -> list[str]:
     return [line for line in output.splitlines() if line.startswith("error: ")]
 
 
+@pytest.mark.expensive
 def test_better_checkpoints_pass(check, with_encoder):
     put_lbm(with_encoder, "base")
     put_moge(with_encoder, "moge-2-vits-normal", *included("moge", "base"))
@@ -130,6 +131,7 @@ def test_better_checkpoints_pass(check, with_encoder):
     assert output.splitlines()[2:] == ["test-official: passed"]
 
 
+@pytest.mark.expensive
 def test_a_checkpoint_below_base_fails(check, cached):
     put_lbm(cached, "small")
     verdicts, output = check("lbm=official", code=1)
@@ -138,6 +140,7 @@ def test_a_checkpoint_below_base_fails(check, cached):
     assert 0 < float(score) < float(base)
 
 
+@pytest.mark.expensive
 def test_a_failed_download_is_one_line_and_the_next_model_is_checked(check, with_encoder):
     put_moge(with_encoder, "moge-2-vits-normal", *included("moge", "base"))
     verdicts, output = check("--reference", "small", code=1)
@@ -157,6 +160,7 @@ def test_a_damaged_download_is_one_line(check, cached):
     assert "download it again" in line and not verdicts
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("fault", ["missing", "unexpected"])
 def test_a_missing_or_extra_tensor_fails(check, cached, fault):
     """lbm.pt is as published: the full network, and no config."""

@@ -23,6 +23,7 @@ def train(name, tmp_path, tmp_path_factory):
     return train
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", one_of(NAMES, "pi3"))
 def test_a_step_makes_its_tensors_where_its_inputs_are(name, train, tmp_path):
     """Forward, loss and backward come through with `meta` as the default device.

@@ -87,10 +87,12 @@ def test_it_has_its_own_autocast_and_generator(card):
     program("has_its_own_autocast_and_generator", card == "h100", card=card)
 
 
+@pytest.mark.expensive
 def test_it_computes_what_a_cpu_does():
     program("computes_what_a_cpu_does", ranks=2)
 
 
+@pytest.mark.expensive
 def test_batch_norms_of_stereo_take_the_statistics_of_all_ranks():
     program("computes_what_a_cpu_does", "stereo", ranks=2)
 
@@ -113,6 +115,7 @@ def test_its_command_line():
 # ------------------------------------------------------------------------------ train.py
 
 
+@pytest.mark.expensive
 @cases(kept=["mvdiff"], lbm="h100", stereo="h100", moge="h100", pi3="t4", mvdiff="h100")
 def test_training_validates_draws_saves_and_resumes(name, card, train, tmp_path):
     """In float16 the first steps only search for the scale of the loss."""
@@ -137,6 +140,7 @@ def test_training_validates_draws_saves_and_resumes(name, card, train, tmp_path)
         assert "the run already finished" in output and "re-evaluating" not in output
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=() if name == "stereo" else slow) for name in NAMES]
 )
@@ -146,6 +150,7 @@ def test_two_ranks(name, train, tmp_path):
     assert "x 2 processes" in log_of(tmp_path / "run")
 
 
+@pytest.mark.expensive
 @cases(kept=["moge"], moge="t4", mvdiff="h100")
 def test_fine_tuning_with_replay_and_lora(name, card, tmp_path, tmp_path_factory):
     data = tiny_data(tmp_path_factory, name)
@@ -171,6 +176,7 @@ PI3X |= {"conf_freeze": "false", "sky.ckpt": "null", "conditions.plain": 0}
 PI3X |= {"conditions.poses": 1, "conditions.depths": 1}
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     "parallel, ranks, card",
     [
@@ -189,6 +195,7 @@ def test_pi3x(parallel, ranks, card, train, tmp_path, tmp_path_factory):
     assert "metric_abs_rel" in run("pi3/eval.py", *words, gpu=card)
 
 
+@pytest.mark.expensive
 @cases(["pi3"], pi3="h100")
 def test_third_stage(name, card, train, tmp_path):
     """The confidence head is trained alone, with the network that finds the sky."""
@@ -219,6 +226,7 @@ def test_the_others_can_be_compiled(name, train):
 # ------------------------------------------------------------------------------ lbm's kernels
 
 
+@pytest.mark.expensive
 def test_lbm_trains_in_any_loop_and_warns_of_the_slow_kernel():
     output = program("lbm_trains_in_any_loop", "torch")
     assert output.count("UserWarning: attention kernel: torch, the slowest; not mmcv (") == 1
@@ -235,6 +243,7 @@ ONE_POINT |= {"model.num_heads": 1, "model.top_k_regions": 1}
 NO_MMCV = "not mmcv (ModuleNotFoundError: No module named 'mmcv')"
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     "options, interpret, line",
     [
@@ -253,6 +262,7 @@ def test_one_line_names_the_kernel(options, interpret, line, train, tmp_path):
     assert f"attention kernel: {line}" in (tmp_path / "run" / "log.txt").read_text()
 
 
+@pytest.mark.expensive
 def test_lbm_trains_with_cuda_graphs(train, tmp_path):
     """In 16 bits and with dropout. Gradients differ by rounding, so only one step is compared."""
     options = {"max_steps": 1, "accumulation": 2, "batch_size": 1, "model.dropout": 0.1}
@@ -277,6 +287,7 @@ def test_make_gpu_times_lbm_with_cuda_graphs():
     assert "cuda_graphs: on" in program("times_a_step_with_graphs", timeout=800)
 
 
+@pytest.mark.expensive
 def test_lbm_says_what_cuda_graphs_need():
     program("lbm_refuses_graphs_that_cannot_work")
 
@@ -317,6 +328,7 @@ def assert_same_results(found, expected) -> None:
                     assert_near(np.load(found / file)[key], values)
 
 
+@pytest.mark.expensive
 @cases(kept=["moge"], lbm="t4", stereo="h100", moge="h100", pi3="h100", mvdiff="t4")
 def test_inference_gives_the_results_of_a_cpu(name, card, tmp_path):
     words = [f"{name}/infer.py", *INFER[name].split(), "--checkpoint", "small", "--out"]
@@ -326,6 +338,7 @@ def test_inference_gives_the_results_of_a_cpu(name, card, tmp_path):
     assert output.count("attention kernel") == (name == "lbm")
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", one_of(["lbm", "stereo", "moge", "pi3"], "moge"))
 def test_amp_is_reported_as_unused_only_without_a_gpu(name, tmp_path):
     words = [f"{name}/infer.py", *INFER[name].split(), "--checkpoint", "small", "--amp", "on"]
@@ -333,6 +346,7 @@ def test_amp_is_reported_as_unused_only_without_a_gpu(name, tmp_path):
     assert "no effect" not in run(*words, "--out", tmp_path / "gpu", gpu="h100")
 
 
+@pytest.mark.expensive
 @cases(pi3="t4")
 def test_evaluation_finds_the_small_models_good(name, card, tmp_path):
     """By the measures of test_small.py."""
@@ -347,6 +361,7 @@ def test_evaluation_finds_the_small_models_good(name, card, tmp_path):
     getattr(test_small, f"test_{name}")(evaluate)
 
 
+@pytest.mark.expensive
 @cases(kept=["lbm", "pi3"], lbm="h100", stereo="h100", moge="h100", pi3="h100", mvdiff="h100")
 def test_infer_of_a_loaded_model(name, card):
     program("infers_as_on_a_cpu", name, card=card)

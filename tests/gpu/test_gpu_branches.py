@@ -6,6 +6,8 @@ The checks are in gpu_branches.py, and run on the pretended GPU.
 import pytest
 from runs import run
 
+pytestmark = pytest.mark.expensive
+
 slow = pytest.mark.slow
 NETWORKS = ("moge_v1", "moge_v2", "pi3_block", "pi3x_head", "unet", "autoencoder")
 

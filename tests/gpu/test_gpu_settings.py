@@ -178,6 +178,7 @@ dist.finish()
 """
 
 
+@pytest.mark.expensive
 @pytest.mark.torch_from("2.10")
 def test_the_groups_of_fsdp_wait_as_long_as_the_default_group(root, tmp_path):
     script = tmp_path / "mesh.py"

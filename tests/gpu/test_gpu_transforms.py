@@ -1,5 +1,6 @@
 """PyTorch's tools still take the norms with a GPU branch."""
 
+import pytest
 import torch
 from runs import ROOT, run
 from torch.testing import assert_close
@@ -33,6 +34,7 @@ for norm, given in ((ours, x), (VolumeNorm(4).cuda().eval(), x[..., None])):
 """
 
 
+@pytest.mark.expensive
 def test_forward_derivatives_and_traces_on_a_gpu(tmp_path):
     (tmp_path / "program.py").write_text(ON_THE_GPU)
     run(tmp_path / "program.py", gpu="h100", PYTHONPATH=str(ROOT))

@@ -107,6 +107,7 @@ CASES = {
 }
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     "name", [pytest.param(it, marks=() if it == "moge-v1" else pytest.mark.slow) for it in CASES]
 )

@@ -83,6 +83,7 @@ def test_the_callers_cache_is_as_before_and_gives_gradients(caches):
     assert layer.weight.grad.eq(1).all()
 
 
+@pytest.mark.expensive
 def test_pi3xs_part_for_conditions_is_rounded_too(tmp_path):
     torch.save({"model": tiny_x().state_dict(), "config": X_SIZES}, tmp_path / "x.pt")
     assert round_weights(load_model(tmp_path / "x.pt"), torch.bfloat16).depth_encoder is None
@@ -92,11 +93,13 @@ def test_pi3xs_part_for_conditions_is_rounded_too(tmp_path):
     assert model.metric_head.weight.dtype == torch.float32
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("card", ["h100", pytest.param("t4", marks=slow)])
 def test_rounded_networks_give_the_same_bits(card):
     run("tests/gpu/rounded.py", "network_gives_the_same", *NETWORKS, gpu=card)
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     "name, card",
     [("pi3", "h100")]

@@ -254,6 +254,7 @@ def assert_same_files(found, expected) -> None:
 # ------------------------------------------------------------------------------ the systems
 
 
+@pytest.mark.expensive
 def test_moge_v1(tmp_path, monkeypatch):
     """Batch, image and canvas of any size."""
     monkeypatch.chdir(tmp_path)
@@ -301,6 +302,7 @@ def seen_points(depth: np.ndarray, focal: float) -> np.ndarray:
     return np.stack([(u - width / 2) * depth / focal, (v - height / 2) * depth / focal, depth], -1)
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     "inner", one_of([{"grid": (6, 8)}, {"canvas": (84, 112)}, {}], {"grid": (6, 8)})
 )
@@ -365,6 +367,7 @@ def assert_cameras(values: dict, network: nn.Module, rtol: float = 1e-7) -> None
     np.testing.assert_allclose(values["intrinsics"], intrinsics, atol=1e-2)
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("width", one_of([120, 160], 160))
 def test_pi3_crops_images_to_a_file_of_fixed_size(width, tmp_path, monkeypatch, capsys):
     """4:3 and 16:9 for a 4:3 file: the middle 120 x 90 pixels are seen, by the same camera."""
@@ -389,6 +392,7 @@ class Poses(nn.Module):
         return {"y": module("pi3.nets.geometry").make_poses(x[:, :3, :3], x[:, :3, 3])}
 
 
+@pytest.mark.expensive
 def test_poses_export_without_scatter(tmp_path):
     poses = torch.rand(5, 4, 4)
     poses[:, 3] = torch.tensor([0, 0, 0, 1])
@@ -413,6 +417,7 @@ class RotaryBlock(nn.Module):
         return {"tokens": self.network.decoder[0](places + colors, rope)}
 
 
+@pytest.mark.expensive
 def test_rotary_positions_as_a_file(tmp_path):
     """The part of Pi3 that the file of a MoGe does not show."""
     torch.manual_seed(0)
@@ -538,6 +543,7 @@ def write(graph: nn.Module, path) -> None:
     exporting.export(path, graph, {"x": x}, {"x": {0: "rows"}}, checks, {"y": (1e-4, 0)}, {})
 
 
+@pytest.mark.expensive
 def test_a_file_that_differs_is_removed(tmp_path):
     with pytest.raises(SystemExit, match=r"y differs from PyTorch by up to 1.0e") as end:
         write(Traced(), tmp_path / "out" / "x.onnx")
@@ -545,6 +551,7 @@ def test_a_file_that_differs_is_removed(tmp_path):
     assert not list((tmp_path / "out").iterdir())
 
 
+@pytest.mark.expensive
 def test_a_file_that_differs_does_not_replace_an_earlier_one(tmp_path):
     earlier = {"x.onnx": b"with weights in x.onnx.data", "x.onnx.data": b"weights"}
     for name, content in earlier.items():
@@ -570,6 +577,7 @@ class Weighted(nn.Module):
         return {"y": (x @ self.up)[:, :2]}
 
 
+@pytest.mark.expensive
 def test_a_second_file_of_weights_is_named_and_needed(tmp_path, monkeypatch, capsys):
     path, weights = tmp_path / "x.onnx", tmp_path / "x.onnx.data"
     with monkeypatch.context() as patch:  # as PyTorch does above 1.5 GiB

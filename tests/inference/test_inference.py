@@ -169,6 +169,7 @@ def test_an_error_comes_after_the_results_before_it(where):
     assert threading.active_count() == threads
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", one_of(["lbm", "moge-video"], "moge-video"))
 def test_an_error_in_a_thread_ends_in_one_line(name, home, tmp_path, monkeypatch):
     def write(*_):
@@ -180,6 +181,7 @@ def test_an_error_in_a_thread_ends_in_one_line(name, home, tmp_path, monkeypatch
     assert output.splitlines()[-1] == "error: the encoder has failed" and "Traceback" not in output
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     "number", one_of([signal.SIGINT, signal.SIGTERM], signal.SIGTERM), ids=lambda it: it.name
 )
@@ -197,6 +199,7 @@ def test_a_signal_ends_a_long_video_and_keeps_its_frames(number, home, tmp_path)
 # ------------------------------------------------------------------------------ continuing
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     ("name", "calls"),
     one_of([("moge", 8), ("stereo", 8), ("moge-video", 20)], ("moge-video", 20)),
@@ -216,6 +219,7 @@ def test_the_same_command_continues_and_then_computes_anew(name, calls, home, tm
     assert network.calls == calls and results_in(tmp_path) == continued
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     "name",
     ["moge", pytest.param("stereo", marks=SLOW), pytest.param("moge-video", marks=repetition)],
@@ -236,6 +240,7 @@ def test_another_job_does_not_continue(name, change, home, tmp_path, network):
     assert "resuming" not in script(*words) and network.calls == calls
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", one_of(["moge", "stereo"], "stereo"))
 def test_only_added_and_changed_inputs_are_computed(name, home, tmp_path, network):
     home = shutil.copytree(home, tmp_path / "in")
@@ -247,6 +252,7 @@ def test_only_added_and_changed_inputs_are_computed(name, home, tmp_path, networ
     assert "7 of 9" in script(*command(name, home, tmp_path / "out")) and network.calls == 2
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", one_of(["moge", "stereo"], "moge"))
 def test_a_job_of_the_previous_version_continues(name, home, tmp_path, network, monkeypatch):
     """That version recorded the digest of `job_of` for every input."""
@@ -260,6 +266,7 @@ def test_a_job_of_the_previous_version_continues(name, home, tmp_path, network, 
     assert "5 of 8" in script(*command(name, home, tmp_path)) and network.calls == 3
 
 
+@pytest.mark.expensive
 def test_a_video_is_replaced_only_when_the_new_one_is_finished(home, tmp_path, network):
     words = command("moge-video", home, tmp_path / "out")
     script(*words)
@@ -272,6 +279,7 @@ def test_a_video_is_replaced_only_when_the_new_one_is_finished(home, tmp_path, n
     assert results_in(tmp_path / "out") == results_in(tmp_path / "fresh") != before
 
 
+@pytest.mark.expensive
 def test_without_room_for_both_a_video_is_replaced_after_its_first_frame(
     home, tmp_path, network, monkeypatch
 ):
@@ -286,6 +294,7 @@ def test_without_room_for_both_a_video_is_replaced_after_its_first_frame(
     assert results_in(tmp_path) == before
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", one_of(["lbm", "stereo", "moge", "pi3", "mvdiff"], "pi3"))
 def test_main_runs_in_a_thread(name, home, tmp_path, monkeypatch):
     monkeypatch.setattr("sys.argv", list(map(str, command(name, home, tmp_path))))
@@ -294,6 +303,7 @@ def test_main_runs_in_a_thread(name, home, tmp_path, monkeypatch):
     assert results_in(tmp_path)
 
 
+@pytest.mark.expensive
 def test_no_maps_keeps_the_frames_of_an_interrupted_video(home, tmp_path, network):
     words = command("moge-video", home, tmp_path)
     network.fails = 18
@@ -303,6 +313,7 @@ def test_no_maps_keeps_the_frames_of_an_interrupted_video(home, tmp_path, networ
     assert results_in(tmp_path / "clip/depth") == frames and len(frames) >= 7
 
 
+@pytest.mark.expensive
 def test_a_frame_that_a_kill_has_cut_short_is_computed_again(home, tmp_path, network):
     words = command("moge-video", home, tmp_path / "first")
     save = np.save
@@ -322,6 +333,7 @@ def test_a_frame_that_a_kill_has_cut_short_is_computed_again(home, tmp_path, net
     assert results_in(tmp_path / "killed") == results_in(tmp_path / "first")
 
 
+@pytest.mark.expensive
 def test_lbm_saves_what_it_has_tracked(home, tmp_path, monkeypatch):
     words = command("lbm", home, tmp_path)
     script(*words)
@@ -348,6 +360,7 @@ def test_lbm_saves_what_it_has_tracked(home, tmp_path, monkeypatch):
     assert not (tmp_path / "tracks_unfinished.npz").exists()
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", one_of(["stereo", "moge", "lbm"], "moge"))
 def test_two_ranks_write_what_one_does(name, home, tmp_path):
     run(*command(name, home, tmp_path / "one"))
@@ -381,6 +394,7 @@ def test_results_that_do_not_fit_on_the_disk(name, home, tmp_path, monkeypatch):
         assert "GB or more" in output and "weights:" not in output and not results_in(tmp_path)
 
 
+@pytest.mark.expensive
 def test_moge_announces_the_size_of_a_videos_results(home, tmp_path):
     first = script(*command("moge-video", home, tmp_path)).splitlines()[0]
     announced = float(first.removeprefix("the results will take about ").split()[0]) * 1e9
@@ -423,6 +437,7 @@ def test_a_job_that_does_not_fit_into_memory_is_refused(
 # ------------------------------------------------------------------------------ memory
 
 
+@pytest.mark.expensive
 def test_pi3_splits_a_job_that_does_not_fit(home, tmp_path, monkeypatch):
     words = [*command("pi3", home, tmp_path), "--overlap", 2]
     script(*words, "--chunk", 5)
@@ -462,6 +477,7 @@ def peak_of(function) -> tuple[int, object]:
         tracemalloc.stop()
 
 
+@pytest.mark.expensive
 def test_pi3s_parts_take_little_more_memory_than_their_result(monkeypatch):
     monkeypatch.setattr(chunks, "predict_scene", plane)
     images = np.ones((400, 32, 32, 3), np.uint8)
@@ -507,6 +523,7 @@ def test_trails_look_as_if_all_pixels_were_blended():
     assert 0 < len(drawings[0].drawn) < 32 * 64 / 2
 
 
+@pytest.mark.expensive
 def test_no_video_decodes_once_and_gives_the_same_tracks(home, tmp_path, monkeypatch):
     words = command("lbm", home, tmp_path)
     script(*words)
@@ -523,6 +540,7 @@ def test_no_video_decodes_once_and_gives_the_same_tracks(home, tmp_path, monkeyp
     assert read_image(tmp_path / "tracks.png").shape == sheet.shape
 
 
+@pytest.mark.expensive
 def test_drawing_while_tracking_gives_the_files_of_a_second_pass(home, tmp_path, monkeypatch):
     np.save(tmp_path / "points.npy", [[0, 10, 10], [4, 30, 20]])
     decoded, frames = [], VideoReader.frames
@@ -544,6 +562,7 @@ def test_depth_only_is_the_same_depth():
     assert all(np.array_equal(part[name], whole[name]) for name in part)
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(("options", "pairs"), [(slice(0), 3), (slice(5, 7), 8)])
 def test_sift_runs_in_a_thread_and_with_scale_on_a_few_pairs(
     options, pairs, home, tmp_path, monkeypatch
@@ -578,6 +597,7 @@ def test_a_folder_of_16_bit_images_is_listed_once(tmp_path, monkeypatch):
 # ------------------------------------------------------------------------------ progress
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     ("name", "options", "lines"),
     [
@@ -598,12 +618,14 @@ def test_a_log_shows_done_total_and_time_left(name, options, lines, home, tmp_pa
         assert found[-1].endswith(", 00:00 left")
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", one_of(SYSTEMS, "moge-video"))
 def test_on_a_gpu(name, home, tmp_path):
     output = run(*command(name, home, tmp_path), gpu="h100")
     assert "no effect" not in output and len(results_in(tmp_path)) >= 3
 
 
+@pytest.mark.expensive
 def test_the_benchmark_measures_every_command():
     lines = run("bench/infer.py", "--items", 6, "--size", 96, 64).splitlines()
     assert [line.partition(":")[0] for line in lines] == [

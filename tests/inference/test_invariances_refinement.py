@@ -97,6 +97,7 @@ def rotation_error(found: dict[str, np.ndarray], truth: dict[str, np.ndarray]) -
 # ------------------------------------------------------------------------------ pi3's refinement
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", one_of([*CHANGES, "mixed"], "mixed"))
 def test_refinement_returns_an_exact_prediction(name):
     frames = film(name)
@@ -110,6 +111,7 @@ def test_refinement_returns_an_exact_prediction(name):
     assert ["--focal_per_view" in line for line in said] == [True] * (name == "zoom")
 
 
+@pytest.mark.expensive
 def test_a_zoom_that_the_network_misses_is_reported_and_found_with_a_focal_length_per_view():
     frames = film("zoom")
     images = [frame.image for frame in frames]
@@ -123,6 +125,7 @@ def test_a_zoom_that_the_network_misses_is_reported_and_found_with_a_focal_lengt
     np.testing.assert_allclose(found["intrinsics"], K, rtol=0.04)
 
 
+@pytest.mark.expensive
 def test_a_stretch_that_the_network_misses_is_reported():
     frames = film("fx_not_fy")
     truth, K = exact(frames)
@@ -133,6 +136,7 @@ def test_a_stretch_that_the_network_misses_is_reported():
     assert len(said) == 1 and "stretched" in said[0] and "--conditions" in said[0]
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("has_true_poses", one_of([False, True], False))
 def test_wrong_focal_lengths_for_a_portrait_are_not_believed(has_true_poses):
     """The factors are those of `base`."""
@@ -148,6 +152,7 @@ def test_wrong_focal_lengths_for_a_portrait_are_not_believed(has_true_poses):
     assert len(said) == 1 and "very different fx and fy" in said[0]
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", one_of(["off_centre", "fx_not_fy", "zoom"], "off_centre"))
 def test_refinement_keeps_known_intrinsics(name):
     frames = film(name)
@@ -158,6 +163,7 @@ def test_refinement_keeps_known_intrinsics(name):
     assert rotation_error(found, truth) < 0.5
 
 
+@pytest.mark.expensive
 def test_known_intrinsics_of_some_views_determine_the_others():
     frames = film("unchanged")
     truth, K = exact(frames)
@@ -185,6 +191,7 @@ def pan_across_a_wall() -> list[invariances.View]:
     return frames
 
 
+@pytest.mark.expensive
 def test_a_pan_across_a_wall_stays_exact():
     frames = pan_across_a_wall()
     truth, K = exact(frames)
@@ -193,6 +200,7 @@ def test_a_pan_across_a_wall_stays_exact():
     np.testing.assert_allclose(found["intrinsics"], K, rtol=0.005)
 
 
+@pytest.mark.expensive
 def test_depth_is_not_bent_without_parallax():
     frames = pan_across_a_wall()
     truth, K = exact(frames)
@@ -210,6 +218,7 @@ def scored(folder, monkeypatch, name: str, out: dict, **options) -> dict[str, np
     return scoring.find_scene(model, find_reader(folder), 0, [*range(VIEWS)], args, None)[0]
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     "name, fault",
     one_of([("fx_not_fy", "fx and fy"), ("off_centre", "off centre")], ("fx_not_fy", "fx and fy")),
@@ -225,6 +234,7 @@ def test_eval_reports_intrinsics_that_are_not_kept(name, fault, tmp_path, monkey
     assert "WARNING" not in capsys.readouterr().out
 
 
+@pytest.mark.expensive
 def test_eval_refines_a_focal_length_per_view(tmp_path, monkeypatch):
     truth, K = exact(film("zoom"))
     found = scored(tmp_path, monkeypatch, "zoom", rough(truth, K[[0] * VIEWS]), focal_per_view=True)
@@ -282,6 +292,7 @@ def check_results(folder, frames, tolerance: float) -> tuple[dict[str, np.ndarra
     return found, len(model.cameras)
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", one_of([*CHANGES, "mixed"], "zoom"))
 def test_result_files_give_the_exact_points(name, tmp_path, monkeypatch, capsys):
     frames = film(name)
@@ -293,6 +304,7 @@ def test_result_files_give_the_exact_points(name, tmp_path, monkeypatch, capsys)
     assert "differs from the predicted points" not in capsys.readouterr().out
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", one_of(["off_centre", "fx_not_fy", "mixed"], "mixed"))
 def test_refined_result_files_agree(name, tmp_path, monkeypatch):
     frames = film(name)
@@ -302,6 +314,7 @@ def test_refined_result_files_agree(name, tmp_path, monkeypatch):
     assert point_error(found, truth) < 0.015 and cameras == 1 + (name == "mixed")
 
 
+@pytest.mark.expensive
 def test_the_option_for_a_zoom_reaches_all_files(tmp_path, monkeypatch, capsys):
     frames = film("zoom")
     truth, K = exact(frames)
@@ -312,6 +325,7 @@ def test_the_option_for_a_zoom_reaches_all_files(tmp_path, monkeypatch, capsys):
     assert "WARNING" not in said and "--focal_per_view has no effect" not in said
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("option", one_of(["--refine", "--no-refine"], "--no-refine"))
 def test_result_files_keep_known_intrinsics(option, tmp_path, monkeypatch):
     frames = invariances.views(Change(focal=(190.0, 253.0), centre=(0.3, 0.62)), VIEWS)

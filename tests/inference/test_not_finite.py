@@ -106,6 +106,7 @@ def case(system, *options, **how):
 # ------------------------------------------------------------------------------ failures
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     ("system", "options", "how"),
     [
@@ -128,6 +129,7 @@ def test_one_input_fails_and_the_others_are_written(
     assert not failed and len(first) == len(last) > 1
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     ("system", "options", "how"),
     [
@@ -158,6 +160,7 @@ def test_earlier_results_are_kept(system, infer, networks, tmp_path):
     assert before and [name for name in before if after.get(name) != before[name]] == []
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("chunk", one_of([0, 1], 1))
 def test_pi3_names_a_chunk_that_fails_and_does_not_blame_the_overlap(chunk, infer, networks):
     networks.fail(chunk)
@@ -166,6 +169,7 @@ def test_pi3_names_a_chunk_that_fails_and_does_not_blame_the_overlap(chunk, infe
     assert "--overlap" not in said
 
 
+@pytest.mark.expensive
 def test_lbm_notices_a_failure_on_the_way_back(infer, networks, tmp_path):
     np.save(tmp_path / "points.npy", [[4.0, 40, 30]])
     networks.fail(is_chosen=lambda queries: queries[0, 0, 0] == 0)
@@ -200,6 +204,7 @@ def test_moge_names_a_panorama_of_which_one_view_fails(infer, networks, tmp_path
 # ------------------------------------------------------------------------------ long videos
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("options", [("--no-refine",), ("--refine", "--no_video")], ids=str)
 def test_lbm_keeps_the_frames_before_the_failure(options, infer, networks, tmp_path):
     infer("lbm", *options, out="healthy")
@@ -213,6 +218,7 @@ def test_lbm_keeps_the_frames_before_the_failure(options, infer, networks, tmp_p
     assert not np.isfinite(found["tracks"][4:]).any() and not found["visible"][4:].any()
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("options", [(), ("--fov_x", 60)], ids=str)
 def test_moge_keeps_the_other_frames_of_a_video(options, infer, networks, tmp_path):
     images = frames(6)
@@ -257,6 +263,7 @@ def test_pi3_warns_when_it_joins_across_a_failed_chunk(infer, networks):
     assert lines_with(said, "WARNING", "3 to 3", "misplaced")
 
 
+@pytest.mark.expensive
 def test_pi3_keeps_the_chunks_before_the_failure(infer, networks, tmp_path):
     video = make_video(tmp_path / f"{NAMES[1]}.mp4", frames(6))
     options = ("--interval", 1, "--chunk", 4, "--overlap", 2, "--no-refine")
@@ -269,6 +276,7 @@ def test_pi3_keeps_the_chunks_before_the_failure(infer, networks, tmp_path):
 # ------------------------------------------------------------------------------ no failures
 
 
+@pytest.mark.expensive
 def test_lbm_has_no_failure_before_a_query(infer, networks, tmp_path):
     np.save(tmp_path / "points.npy", [[3.0, 40, 30], [4, 20, 20]])
     networks.fail(0, frames=(0, 1, 2))
@@ -301,6 +309,7 @@ def test_transparent_pixels_are_no_failure(system, infer, tmp_path):
     infer(system, inputs=images)
 
 
+@pytest.mark.expensive
 def test_stereo_has_no_failure_at_infinite_distance(infer, networks, tmp_path):
     (tmp_path / "K.txt").write_text("80 80 47.5 31.5\n0.2\n")
     networks.fail(1, value=0.0, part="half")

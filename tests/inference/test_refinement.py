@@ -38,6 +38,7 @@ def compared(tmp_path) -> dict:
     return json.loads((tmp_path / "run/progress.json").read_text())["compared"]
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", one_of(HARMFUL, "stereo"))
 def test_a_harmful_refinement_is_turned_off(name, words, tmp_path, monkeypatch):
     monkeypatch.setattr(*HARMFUL[name])
@@ -59,6 +60,7 @@ def test_a_run_of_0_10_keeps_refining(name, words, tmp_path, monkeypatch):
     assert read_weights(tmp_path / "run")[1]["inference"]["refine"] is True
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", one_of(["lbm", "stereo", "pi3"], "pi3"))
 @pytest.mark.parametrize("place", [pytest.param("ranks", marks=pytest.mark.slow), "gpu"])
 def test_the_choice_is_stored(name, place, words, tmp_path):
@@ -94,6 +96,7 @@ def test_the_verdict_compares_what_the_user_gets(alone, refined, row, verdict):
     assert (changed in "\n".join(report.lines())) == (alone < refined)
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", ["stereo"])
 def test_identical_weights_are_evaluated_once(name, words, tmp_path, monkeypatch):
     refined = []
@@ -105,6 +108,7 @@ def test_identical_weights_are_evaluated_once(name, words, tmp_path, monkeypatch
     assert "before = after" in output and "are based on only 1 validation pair;" in output
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", ["stereo"])
 def test_a_comparison_of_0_12_is_made_again_and_keeps_its_choice(name, words, tmp_path):
     script(*words)
@@ -118,6 +122,7 @@ def test_a_comparison_of_0_12_is_made_again_and_keeps_its_choice(name, words, tm
     assert compared(tmp_path) == today
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", ["stereo"])
 def test_a_comparison_that_fails_leaves_the_validation_table(name, words, tmp_path, monkeypatch):
     monkeypatch.setattr(HARMFUL[name][0], None)

@@ -113,6 +113,7 @@ def strip(source: Path, target: Path) -> Path:
 # ------------------------------------------------------------------------------ the folder
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", one_of(NAMES, "moge", "pi3"))
 def test_a_folder_has_the_official_files_and_loads_by_path_and_by_name(name, tmp_path, publish):
     folder = tmp_path / "yes: [1.0].pt"
@@ -164,6 +165,7 @@ def test_a_converted_file_is_found_in_its_folder_but_hides_no_run(name, file, tm
     assert find_weights(tmp_path / "out").name == "00000003.pt"
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", one_of(["stereo", "mvdiff"], "stereo"))
 def test_only_an_unedited_card_is_replaced(name, tmp_path):
     path = tmp_path / "README.md"
@@ -297,6 +299,7 @@ def assert_official_pipeline(folder: Path) -> None:
     assert [read_metadata(file)["format"] for file in folder.glob("*/*.safetensors")] == 3 * ["pt"]
 
 
+@pytest.mark.expensive
 def test_a_run_of_mvdiff_writes_an_official_pipeline(train, tmp_path):
     run = train("mvdiff", "run")
     assert_official_pipeline(run / "pipeline")
@@ -305,6 +308,7 @@ def test_a_run_of_mvdiff_writes_an_official_pipeline(train, tmp_path):
     assert "the included autoencoder" in card.text
 
 
+@pytest.mark.expensive
 def test_folders_of_mvdiff_that_earlier_versions_wrote_are_mended(
     train, tmp_path, tmp_path_factory
 ):
@@ -347,6 +351,7 @@ def test_base_names_its_published_part(tmp_path):
     assert (card.data.license, card.data.base_model) == ("apache-2.0", "timm/resnet18.a1_in1k")
 
 
+@pytest.mark.expensive
 def test_unknown_weights_have_an_unknown_licence(tmp_path):
     source = strip(ROOT / "lbm/small.safetensors", tmp_path / "alice/lbm.pt")
     card = shared("lbm", source, tmp_path / "out")
@@ -363,6 +368,7 @@ def test_another_program_s_provenance_is_ignored(value, tmp_path):
     assert shared("lbm", tmp_path / "in.safetensors", tmp_path / "out").data.license == "unknown"
 
 
+@pytest.mark.expensive
 def test_the_published_file_of_stereo_is_non_commercial(tmp_path):
     weights, about = read_weights(ROOT / "stereo/small.safetensors")
     torch.save({"model": weights, "global_step": 9, "epoch": 3}, tmp_path / "model_best_bp2.pth")
@@ -400,6 +406,7 @@ def test_the_published_file_of_pi3_is_known_in_its_usual_place(tmp_path):
     assert "Judging by the file's name" in assert_from_pi3(file, tmp_path).text
 
 
+@pytest.mark.expensive
 def test_the_card_has_no_path_from_an_argument_that_a_user_added(tmp_path, monkeypatch):
     network = import_module("stereo.model").FoundationStereo
     monkeypatch.setitem(network.__init__.__kwdefaults__, "prior", None)
@@ -423,6 +430,7 @@ def test_stored_arguments_keep_a_path_only_in_a_single_file(name, tmp_path):
     assert read_weights(tmp_path / "file.pt")[1]["config"] == config
 
 
+@pytest.mark.expensive
 def test_paths_that_other_trainers_recorded_are_dropped(tmp_path):
     theirs, out = tmp_path / "theirs", tmp_path / "out"
     convert("mvdiff", "small", theirs)
@@ -450,6 +458,7 @@ def theirs(tmp_path) -> Path:
     return tmp_path / "theirs"
 
 
+@pytest.mark.expensive
 def test_a_card_that_is_unclear_never_gives_our_licence(theirs, tmp_path):
     expected = {
         "license: [mit, cc-by-nc-4.0, apache-2.0]\n---\n": "cc-by-nc-4.0",
@@ -470,6 +479,7 @@ def test_a_card_that_is_unclear_never_gives_our_licence(theirs, tmp_path):
     assert shared("lbm", renamed, tmp_path / "out").data.license == "cc-by-nc-4.0"
 
 
+@pytest.mark.expensive
 def test_a_model_whose_card_was_not_downloaded_has_an_unknown_licence(theirs, tmp_path, publish):
     (theirs / "README.md").unlink()
     assert shared("lbm", theirs, tmp_path / "out").data.license == "mit"
@@ -477,6 +487,7 @@ def test_a_model_whose_card_was_not_downloaded_has_an_unknown_licence(theirs, tm
     assert shared("lbm", "owner/name", tmp_path / "out").data.license == "unknown"
 
 
+@pytest.mark.expensive
 def test_the_text_of_a_licence_is_passed_on_or_asked_for(theirs, tmp_path):
     out = tmp_path / "out"
     header = "license: other\nlicense_name: research\nlicense_link: terms.md"
@@ -531,6 +542,7 @@ def assert_from_pi3(source, folder: Path, *words) -> ModelCard:
     return card
 
 
+@pytest.mark.expensive
 def test_a_run_that_stored_only_names_is_traced_while_they_last(official, train, tmp_path):
     first = train("pi3", "first", init="official")
     second = train("pi3", "second", init=first)
@@ -547,6 +559,7 @@ def test_a_run_that_stored_only_names_is_traced_while_they_last(official, train,
     assert shared("pi3", second, tmp_path / "out").data.license == "unknown"
 
 
+@pytest.mark.expensive
 def test_a_run_of_plain_is_traced(tmp_path):
     weights, about = read_weights(ROOT / "pi3/small.safetensors")
     content = {"model": weights, "config": about["config"]}
@@ -557,6 +570,7 @@ def test_a_run_of_plain_is_traced(tmp_path):
     assert card.data.license == "unknown" and "alice" not in card.content
 
 
+@pytest.mark.expensive
 def test_the_card_has_the_scores_of_the_converted_weights(train, tmp_path):
     options = SYSTEMS["stereo"].validate | {"validate_every": 1, "val.first": "true"}
     run = train("stereo", "run", **options, **{"val.keep": "off", "max_steps": 2})
@@ -574,6 +588,7 @@ def test_the_card_has_the_scores_of_the_converted_weights(train, tmp_path):
     assert row(2) in shared("stereo", tmp_path / "last", tmp_path / "again").text
 
 
+@pytest.mark.expensive
 def test_the_origin_survives_lora_and_further_fine_tuning(official, train, tmp_path):
     first = train("pi3", "first", init="official", lora=2)
     train("pi3", "first", init="official", lora=2, max_steps=2)  # resumed
@@ -594,6 +609,7 @@ def test_the_origin_survives_lora_and_further_fine_tuning(official, train, tmp_p
     assert_from_pi3(by_hand, tmp_path, "--lora", tmp_path / "factors.safetensors")
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     "name", [it if it == "mvdiff" else pytest.param(it, marks=pytest.mark.slow) for it in NAMES]
 )
@@ -610,6 +626,7 @@ def test_a_run_stores_what_it_started_from(name, train, tmp_path, publish):
     assert (data.license, data.base_model) == ("cc-by-nc-4.0", "owner/first")
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", ["lbm", "stereo", "moge", "pi3"])
 def test_plain_starts_from_a_converted_folder(name, tmp_path):
     convert(name, "small", tmp_path)

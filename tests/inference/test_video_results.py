@@ -33,6 +33,7 @@ def check_drawn(path: Path, width: int) -> None:
     assert frames[0].image.shape[1] == width
 
 
+@pytest.mark.expensive
 def test_lbm_keeps_stored_coordinates_and_draws_as_a_player_shows(clip, tmp_path):
     (tmp_path / "points.csv").write_text("0, 50.5, 20.5\n3, 10, 10")
     words = ["lbm/infer.py", clip, *SMALL, "--csv", "--backward", "--points"]
@@ -60,6 +61,7 @@ def test_lbm_finds_the_last_frame_with_and_without_an_index(tmp_path):
             assert video.has_frame(length - 1) and not video.has_frame(length)
 
 
+@pytest.mark.expensive
 def test_moge_finds_the_field_of_view_that_a_player_shows(clip, tmp_path):
     output = script("moge/infer.py", clip, *SMALL, "--fov_x", 90, "--out", tmp_path / "out")
     assert "stretched from the stored 64 x 48 to 128 x 48" in output
@@ -85,6 +87,7 @@ def test_moge_uses_a_video_that_is_damaged_after_its_first_frame(tmp_path, capsy
     assert "1 of 40 frames could be read" in capsys.readouterr().out
 
 
+@pytest.mark.expensive
 def test_pi3_exports_square_pixels_and_times(clip, tmp_path):
     options = ["--interval", 2, "--pixel_limit", 3000, "--colmap", "--out", tmp_path]
     assert "not square" in script("pi3/infer.py", clip, *SMALL, *options)

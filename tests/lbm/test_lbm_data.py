@@ -132,6 +132,7 @@ def test_view_keeps_tracks_on_their_content():
     assert np.abs(biases).max() < 0.35
 
 
+@pytest.mark.expensive
 def test_view_statistics():
     bases, pads, steps, starts, flips = [], [], [], [], []
     tracks = np.random.default_rng(0).uniform(0, 512, (24, 50, 2)).astype(np.float32)
@@ -333,6 +334,7 @@ def test_without_augmentation_frames_are_resized_and_their_middle_is_cut(kubric)
     assert np.array_equal(sample["visible"][:, :n], seen[:, chosen])
 
 
+@pytest.mark.expensive
 def test_a_few_points_are_enough(broken):
     """Crops that show none of them are no fault of the files."""
     truth = content(broken / "0000")
@@ -344,6 +346,7 @@ def test_a_few_points_are_enough(broken):
     assert max(counts) == 2 and np.mean(counts) > 1
 
 
+@pytest.mark.expensive
 def test_samples_are_functions_of_seed_and_position(kubric):
     first, second = (KubricDataset(kubric, seed=5, **OPTIONS) for _ in range(2))
     samples = [first.read(p) for p in range(6)]
@@ -363,6 +366,7 @@ def test_an_epoch_visits_each_sequence_once(kubric, monkeypatch):
         assert clips.read(position, attempt) != clips.read(position)
 
 
+@pytest.mark.expensive
 @pytest.mark.filterwarnings("ignore:This DataLoader will create")
 def test_any_number_of_workers_gives_the_same_batches(kubric):
     clips = data.Guarded(KubricDataset(kubric, seed=3, **OPTIONS).read)
@@ -373,6 +377,7 @@ def test_any_number_of_workers_gives_the_same_batches(kubric):
         assert same(batches[0], batches[1]) and same(batches[0], batches[2])
 
 
+@pytest.mark.expensive
 def test_short_clips_start_anywhere(kubric, monkeypatch):
     clips = KubricDataset(kubric, seed=0, **OPTIONS | {"frames": 6})
     read = Mock(side_effect=dataset.load_frames)
@@ -470,6 +475,7 @@ def damage(path: Path, given) -> None:
         save(path.parent, given)
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("fault", one_of(BREAKS, "short png", "foreign class", "all hidden"))
 def test_broken_sequences_are_named_and_replaced(broken, tmp_path, monkeypatch, fault):
     name, given, message = BREAKS[fault]
@@ -522,6 +528,7 @@ def test_unbounded_coordinates_become_hidden(broken):
 # ------------------------------------------------------------------------------ commands
 
 
+@pytest.mark.expensive
 def test_prepared_is_exact_and_jpeg_is_close(two, tmp_path):
     exact, close = tmp_path / "exact", tmp_path / "close"
     assert call(tools.main, "prepare", two, "--out", exact, "--workers", "2") == 0
@@ -595,6 +602,7 @@ def test_convert_names_the_file_that_does_not_fit(tmp_path):
     assert "toy: no training clip of 24 frames: convert with --frames 5" in faults[-1]
 
 
+@pytest.mark.expensive
 def test_convert_own_tracks(tmp_path):
     rng = np.random.default_rng(0)
     source, video = tmp_path / "source" / "toy", [smooth(rng, 96, 128) for _ in range(20)]
@@ -693,6 +701,7 @@ def test_earlier_videos_are_copied_one_at_a_time(tmp_path):
     assert size > 19 * 2**20 and most < 6 * 2**20
 
 
+@pytest.mark.expensive
 def test_commands_as_they_once_were(two, tmp_path):
     """python lbm/dataset.py --check, --pack and --convert."""
     words = config.commands(["--out", "o", "--pack=R"], pack="prepare")
@@ -765,6 +774,7 @@ def test_tracks_that_leave_their_points_are_told(moving, what):
     assert what in agreement.check(*WRONG[what](*moving)).fault
 
 
+@pytest.mark.expensive
 def test_points_on_plain_surfaces():
     """They tell nothing, and places beside them have more texture."""
     rng = np.random.default_rng(0)
@@ -813,6 +823,7 @@ def test_places_of_hidden_points_are_kept(moving, tmp_path, capsys):
     assert np.allclose(coords.swapaxes(0, 1), tracks + 0.5, atol=0.01)
 
 
+@pytest.mark.expensive
 def test_no_scores_by_wrong_tracks(moving, tmp_path):
     """In evaluation and validation."""
     frames, tracks, visible = moving
@@ -830,6 +841,7 @@ def test_no_scores_by_wrong_tracks(moving, tmp_path):
         checked(tracks)
 
 
+@pytest.mark.expensive
 def test_a_training_does_not_start_on_wrong_tracks(moving, tmp_path):
     frames, tracks, visible = moving
     for name, given in (("good", tracks), ("wrong", tracks[..., ::-1])):

@@ -152,6 +152,7 @@ def test_the_scene_has_occlusions_exits_and_returns():
     assert tracks[2, 2, 0] < 0 and np.ptp(tracks[:, 3, 0]) == np.ptp(CARD[:, 0])
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("options", [(), ("--backward",), ("--no_video",)], ids=str)
 def test_every_file_is_the_truth(options, infer, tmp_path):
     backward, has_film = "--backward" in options, "--no_video" not in options
@@ -190,6 +191,7 @@ def test_every_file_is_the_truth(options, infer, tmp_path):
         assert difference(cv2.imread(str(tmp_path / "labels/clip/frames" / name)), frame) < 2
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("aspect", [1, 2])
 def test_a_video_file_has_tracks_in_its_stored_pixels(aspect, infer, tmp_path):
     settings = {"options": {"crf": "8"}, "sample_aspect_ratio": Fraction(aspect)}
@@ -203,6 +205,7 @@ def test_a_video_file_has_tracks_in_its_stored_pixels(aspect, infer, tmp_path):
         check_preview(image, time, backward=True)
 
 
+@pytest.mark.expensive
 def test_a_grid_covers_the_first_frame(infer):
     found = infer("--no_video", points=("--grid", 4))
     x, y = np.meshgrid(*(np.linspace(2.5, side - 2.5, 4) for side in SIZE))
@@ -211,6 +214,7 @@ def test_a_grid_covers_the_first_frame(infer):
     check_tracks(found, queries)
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     ("options", "expected"),
     [
@@ -224,6 +228,7 @@ def test_options_keep_the_tracks(options, expected, infer):
     check_tracks(infer("--no_video", *options), **expected)
 
 
+@pytest.mark.expensive
 def test_the_threshold_hides_only_the_point_in_doubt(infer):
     visible = truth(QUERIES)[1] & (TIMES[:, None] >= QUERIES[:, 0])
     visible[UNSURE[::-1]] = False

@@ -40,6 +40,7 @@ def peak_of(function, *arguments):
         tracemalloc.stop()
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("val", one_of([0, 1], 1))
 def test_the_memory_of_convert_does_not_grow_with_the_length(val, tmp_path, monkeypatch):
     monkeypatch.setattr(agreement, "LENGTH", 6)
@@ -85,6 +86,7 @@ def test_the_file_names_nothing_that_a_pickled_array_does_not(tmp_path):
     assert names_in(content) == names_in(pickle.dumps(video, 4))
 
 
+@pytest.mark.expensive
 def test_scoring_holds_no_video_at_its_full_resolution(tmp_path):
     frames = (np.zeros((1024, 1024, 3), np.uint8) for _ in range(10))
     labels = {"points": np.full((1, 10, 2), 0.5), "occluded": np.zeros((1, 10), bool)}
@@ -111,6 +113,7 @@ def write_raw(path, count):
     video_file.write(path, video_file.pickled((f"{it:02d}", video) for it in range(count)))
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     "read",
     [

@@ -102,6 +102,7 @@ def logged(workspace: Path, key: str = "loss/loss") -> list[float]:
     return [row[key] for row in metrics(workspace).values() if key in row]
 
 
+@pytest.mark.expensive
 def test_a_class_trains_validates_and_resumes_as_its_files_do(mine, tmp_path):
     files, clips = mine.with_name("files"), f"{mine}:Clips"
     both = {"max_steps": 3, "validate_every": 3, "val__videos": 2, "val__drawn": 1}
@@ -132,6 +133,7 @@ def test_a_class_trains_validates_and_resumes_as_its_files_do(mine, tmp_path):
         mine.write_text(MY_DATA)
 
 
+@pytest.mark.expensive
 def test_eval_scores_clips_as_it_scores_their_tapvid_file(mine, tmp_path):
     videos = {}
     for name in "0123":
@@ -148,6 +150,7 @@ def test_eval_scores_clips_as_it_scores_their_tapvid_file(mine, tmp_path):
     assert found[0] == found[1] == found[2] and len(found[0]) == 2 and found[0][1]["aj"] > 10
 
 
+@pytest.mark.expensive
 def test_eval_names_unreadable_clips_and_needs_one_that_is_not(mine, tmp_path):
     root = shutil.copytree(mine.with_name("files"), tmp_path / "files")
     (root / "0/frames/001.png").unlink()
@@ -210,6 +213,7 @@ def test_held_out_samples_have_the_further_keys(mine, query_mode):
     np.testing.assert_allclose(sample["place"] * 256 / (96, 64), sample["tracks"], atol=1e-3)
 
 
+@pytest.mark.expensive
 def test_replay_and_val_keep_take_classes_and_the_loss_gets_every_key(mine, tmp_path, monkeypatch):
     batches = []
 
@@ -265,6 +269,7 @@ def test_pixel_centres_and_coco_flags(mine):
     assert read("Coco")["visible"].tolist() == [[1, 1, 0], [0, 1, 0], [0, 1, 0]]
 
 
+@pytest.mark.expensive
 def test_the_data_tool_checks_a_class_and_refuses_what_is_for_files(mine, tmp_path):
     options = ["--out", tmp_path / "check.png", "--workers", 1, "data.frames=4"]
     options += ["model.input_size=[64,64]", "--exclude", tmp_path / "bad.txt"]
@@ -277,6 +282,7 @@ def test_the_data_tool_checks_a_class_and_refuses_what_is_for_files(mine, tmp_pa
         assert f"{command[0]} works only on files" in output
 
 
+@pytest.mark.expensive
 def test_a_million_clips_open_at_once(mine):
     start = time.process_time()
     dataset = KubricDataset(f"{mine}:Million", size=(64, 64), frames=2, check=True)
@@ -288,6 +294,7 @@ def test_a_million_clips_open_at_once(mine):
     assert time.process_time() - start < 30  # reading all would take minutes
 
 
+@pytest.mark.expensive
 def test_a_fourth_channel(mine, tmp_path):
     clips = f"{mine}:WithDepth"
     options = {"val__root": clips, "val__videos": 1, "model__in_channels": 4, "vis_every": 2}
@@ -338,6 +345,7 @@ EDITS = [
 ]
 
 
+@pytest.mark.expensive
 def test_the_recipe_of_the_earlier_manual_still_trains(tmp_path):
     for folder in ("lbm", "common"):
         shutil.copytree(ROOT / folder, tmp_path / folder)
@@ -358,6 +366,7 @@ def test_the_recipe_of_the_earlier_manual_still_trains(tmp_path):
     assert metrics(tmp_path / "run")[1]["loss/visibility"] > 0
 
 
+@pytest.mark.expensive
 def test_a_subclass_with_its_own_length_and_read_trains(tmp_path, tmp_path_factory, monkeypatch):
     class Twice(KubricDataset):
         def __len__(self):
@@ -373,6 +382,7 @@ def test_a_subclass_with_its_own_length_and_read_trains(tmp_path, tmp_path_facto
     assert "8 sequences" in output and "bad sample" not in output and len(logged(tmp_path)) == 2
 
 
+@pytest.mark.expensive
 def test_the_final_evaluations_bar_counts_the_videos_that_there_are(mine, monkeypatch):
     totals = []
     bar = lambda videos, title, total, **_: totals.append(total) or videos

@@ -30,6 +30,7 @@ def words(tmp_path) -> list:
     return ["lbm/infer.py", tmp_path / "frames", *options]
 
 
+@pytest.mark.expensive
 def test_backward_is_forward_on_the_reversed_video(words, tmp_path):
     model = load_model("small")
     forward = model.infer(FRAMES, QUERIES)
@@ -53,11 +54,13 @@ def test_backward_is_forward_on_the_reversed_video(words, tmp_path):
     assert np.array_equal(table[..., 4], stored["visible"])
 
 
+@pytest.mark.expensive
 def test_backward_on_a_gpu(words, tmp_path):
     run(*words, "--backward", gpu="h100")
     assert np.isfinite(np.load(tmp_path / "tracks.npz")["tracks"]).all()
 
 
+@pytest.mark.expensive
 def test_csv_has_no_rows_before_a_query_and_overwrites_no_input(words, tmp_path):
     assert "--grid has no effect" in script(*words, "--csv", "--grid", 3)
     rows = list(csv.reader((tmp_path / "tracks.csv").open()))

@@ -33,6 +33,7 @@ def last_points(model: LBM, frames: list) -> torch.Tensor:
         return torch.as_tensor(follow(model, frames)[-1]["points"])
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     "frames",
     [
@@ -77,6 +78,7 @@ def test_a_suspicious_range_gets_a_warning(model, frames, warning):
         follow(model, frames[:2])
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("settings", [{}, {"memory_size": 3}])
 def test_as_infer_gives_the_tracks_of_infer(model, monkeypatch, settings):
     monkeypatch.setattr(model, "inference_settings", settings)

@@ -81,6 +81,7 @@ def test_the_users_command_from_training_to_pictures(clips, trained, tmp_path):
     assert float(rows[0]["oa"]) == pytest.approx(mine["per_video"][0]["oa"])
 
 
+@pytest.mark.expensive
 def test_tracks_of_a_video(clips, trained, tmp_path):
     """Of a folder of frames, and of the file that this gives, which is named as it once was."""
     (tmp_path / "points.csv").write_text("frame,x,y,name\n0, 10.5, 20, paw\n2, 30, 40, ear\n")
@@ -113,6 +114,7 @@ def two_nodes(clips, tmp_path, node):
     return [node(number, port, (*words, "--max_steps", 1)) for number in range(2)]
 
 
+@pytest.mark.expensive
 def test_two_nodes_on_the_loopback_address(clips, tmp_path):
     """By the variables that torchrun sets on each."""
 
@@ -146,6 +148,7 @@ def test_two_nodes_by_torchrun(clips, tmp_path):
     assert checkpoint(tmp_path / "run", 1)["step"] == 1
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     "arguments, message",
     [
@@ -168,6 +171,7 @@ def test_a_mistake_gives_one_line_and_leaves_nothing(clips, tmp_path, arguments,
     assert not (tmp_path / "bad").exists()
 
 
+@pytest.mark.expensive
 def test_a_run_goes_on_without_the_weights_that_it_began_with(clips, trained, tmp_path):
     """And saves once an epoch, of three sequences, where save_every is null, as old configs say."""
     weights = tmp_path / "weights.pt"
@@ -181,6 +185,7 @@ def test_a_run_goes_on_without_the_weights_that_it_began_with(clips, trained, tm
     assert "resumed at step 4" in script(*words, 5)
 
 
+@pytest.mark.expensive
 def test_a_backbone_with_a_rate_of_0_stays_as_it_was(clips, trained, tmp_path):
     """With its batch statistics."""
     words = (*TINY, "--movi_f_root", clips / "movi_f", "--workspace", tmp_path, "--max_steps", 2)
@@ -191,6 +196,7 @@ def test_a_backbone_with_a_rate_of_0_stays_as_it_was(clips, trained, tmp_path):
     assert changed == {"transformer"}
 
 
+@pytest.mark.expensive
 def test_the_small_tracker_moves_to_a_pretrained_backbone(clips, tmp_path, monkeypatch):
     """Of which the first two stages stay as they are, and the batch statistics of the third."""
     monkeypatch.setattr(lbm.weights, "IMITATIONS", 40)
@@ -224,6 +230,7 @@ def test_the_small_tracker_moves_to_a_pretrained_backbone(clips, tmp_path, monke
     assert (first[name] - before[name]).abs().max() < 0.01
 
 
+@pytest.mark.expensive
 def test_an_official_training_file_goes_on(clips, tmp_path):
     """With its optimizer, whose moments fit another size of memory, and at its epoch."""
     model = LBM(**SHAPE | {"memory_size": 5})
@@ -279,6 +286,7 @@ def element(frames=4, points=3, seed=0) -> dict:
     return {"video": video, "points": places, "occluded": occluded}
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("query_mode", ["first", "strided"])
 def test_videos_without_ground_truth_are_left_out_and_counted(tmp_path, query_mode):
     unseen = element(seed=1)
@@ -295,6 +303,7 @@ def test_videos_without_ground_truth_are_left_out_and_counted(tmp_path, query_mo
     assert all(means[name] == alone.means[name] for name in ("aj", "oa"))
 
 
+@pytest.mark.expensive
 def test_points_in_parts_and_with_a_penalty():
     torch.manual_seed(0)
     model, sample = LBM(**SHAPE).eval(), element(points=8)
@@ -307,6 +316,7 @@ def test_points_in_parts_and_with_a_penalty():
     assert np.abs(found - free).max() < 1e-3
 
 
+@pytest.mark.expensive
 def test_weights_go_from_a_gpu_training_to_the_released_form(tmp_path):
     """The kernel that a network was trained with may not work here."""
     model = LBM(**SHAPE)

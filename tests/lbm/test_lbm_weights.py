@@ -124,6 +124,7 @@ def test_the_memory_is_that_of_the_validation_or_else_of_init(tmp_path, options,
     assert settings_of_run(cfg, None).get("memory_size") == memory_size
 
 
+@pytest.mark.expensive
 def test_only_the_option_leaves_the_visibility_head_alone(data, refined, tmp_path):
     root = relabelled(data, tmp_path / "clips", has_hidden=False)
     first = read_weights(refined)[0]
@@ -151,6 +152,7 @@ def test_only_the_option_leaves_the_visibility_head_alone(data, refined, tmp_pat
         assert metrics(tmp_path / name)[1]["loss/visibility"] > 0, name
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("has_hidden", one_of([False, True], False))
 def test_plain_keeps_the_settings_and_trains_the_visibility(data, refined, tmp_path, has_hidden):
     root = relabelled(data, tmp_path / "clips", has_hidden)
@@ -163,6 +165,7 @@ def test_plain_keeps_the_settings_and_trains_the_visibility(data, refined, tmp_p
     assert about["inference"] == {"refine": True}
 
 
+@pytest.mark.expensive
 def test_lora_trains_on_the_running_statistics_except_in_earlier_runs(data, refined, tmp_path):
     def first_loss(name: str, *options: str) -> float:
         fine_tune(data / "movi_f", refined, tmp_path / name, *options)
@@ -182,6 +185,7 @@ def test_lora_trains_on_the_running_statistics_except_in_earlier_runs(data, refi
     assert "WARNING: BatchNorm uses batch statistics in training" in output
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", ["a.pt", "a.safetensors"])
 def test_convert_writes_the_format_of_the_suffix(refined, tmp_path, name):
     script("lbm/tools/convert.py", "-i", refined, "-o", tmp_path / name)

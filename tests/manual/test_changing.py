@@ -17,6 +17,8 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 from common.images import read_image
 from common.zoo.pretrained import ENCODER
 
+pytestmark = pytest.mark.expensive
+
 SECTIONS = dict(
     part.split("\n", 1) for part in (ROOT / "docs/changing.md").read_text().split("\n## ")[1:]
 )

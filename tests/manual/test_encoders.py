@@ -56,6 +56,7 @@ def small_dinov3(monkeypatch):
     return small(DINOV3)
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("command", one_of(COMMANDS, COMMANDS[0], COMMANDS[-1]))
 def test_a_run_resumes_infers_and_evaluates(
     command, small_dinov3, tmp_path, tmp_path_factory, monkeypatch

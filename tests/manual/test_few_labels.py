@@ -56,6 +56,7 @@ def files(tmp_path):
     return tmp_path
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     "block", one_of(BLOCKS, BLOCKS[2], BLOCKS[3]), ids=["lbm", "stereo", "moge", "lidar"]
 )

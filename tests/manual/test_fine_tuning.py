@@ -34,6 +34,7 @@ DATA = {  # options that name the data of tests/systems.py
 SHORT = "workers=0 log_every=1 batch_size=2 data.check=false val.keep=off val.drawn=1"
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", one_of(systems.NAMES, "moge"))
 def test_a_run_from_weights_tells_what_it_gained(name, tmp_path, tmp_path_factory):
     data = systems.tiny_data(tmp_path_factory, name)
@@ -61,6 +62,7 @@ def test_a_run_from_weights_tells_what_it_gained(name, tmp_path, tmp_path_factor
         assert value.equal(best[key]), key
 
 
+@pytest.mark.expensive
 def test_the_worked_example_runs_in_order(tmp_path):
     """With `small` for `base`, and one step."""
     outputs = []
@@ -77,6 +79,7 @@ def test_the_worked_example_runs_in_order(tmp_path):
     assert (tmp_path / "out/shelf_model/model.pt").exists()
 
 
+@pytest.mark.expensive
 def test_the_quick_trial_only_trains(tmp_path, tmp_path_factory):
     (command,) = runs.readme_commands(runs.ROOT / "docs" / "fine-tuning.md", "A quick trial")
     data = systems.tiny_data(tmp_path_factory, "moge")
@@ -101,6 +104,7 @@ def test_the_recipes_of_the_five_folders_write_to_different_places():
     assert len(set(places)) == 10
 
 
+@pytest.mark.expensive
 def test_recipes_are_options_of_the_trainers():
     for system, recipes in finetune.RECIPES.items():
         train = import_module(f"{system}.train")
@@ -131,6 +135,7 @@ def test_whole_scenes_are_held_out_where_there_are_several(capsys):
         split(names, 5)
 
 
+@pytest.mark.expensive
 def test_stereo_pairs_are_held_out(tmp_path):
     for scene in ("a", "b"):
         for number in range(2):
@@ -144,6 +149,7 @@ def test_stereo_pairs_are_held_out(tmp_path):
         assert len(list_pairs(tmp_path / "out" / part)) == 2
 
 
+@pytest.mark.expensive
 def test_stereo_pairs_in_folders_of_their_own_are_scenes(tmp_path, capsys):
     """As in Middlebury's and ETH3D's data: one is held out, and no warning is due."""
     for seed, scene in enumerate("abc"):

@@ -76,6 +76,7 @@ def rays(height: int, width: int, focal: float) -> Tensor:
 # ------------------------------------------------------------------------------ lbm
 
 
+@pytest.mark.expensive
 @torch.no_grad()
 def test_lbm():
     cfg = published("lbm")
@@ -170,6 +171,7 @@ def local_term(p_hat: Tensor, p: Tensor, valid: Tensor, focal: float, s: float, 
     return torch.stack(patches).mean()
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("version", ["v1", "v2"])
 def test_moge(version: str):
     H, W, focal = 352, 384, 400.0  # the smallest patches need 32 pixels

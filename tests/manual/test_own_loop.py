@@ -39,6 +39,7 @@ def execute(tmp_path, tmp_path_factory, monkeypatch):
     return run
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", one_of(SYSTEMS, "pi3", "lbm"))
 def test_a_batch_goes_into_the_network_and_the_loss(name, execute):
     block = next(block for block in blocks("python.md") if f"from {name}.dataset" in block)
@@ -80,6 +81,7 @@ def test_a_frozen_teacher_trains_a_student(execute):
     assert not difference(values["teacher"].state_dict(), load_model("small").state_dict())
 
 
+@pytest.mark.expensive
 @pytest.mark.filterwarnings("error:set_epoch")
 def test_lightning_trains_in_mixed_precision(execute):
     (block,) = [block for block in blocks("python.md") if "lightning" in block]
@@ -122,6 +124,7 @@ def test_a_second_epoch_without_set_epoch_warns_once(name, tmp_path_factory):
     assert counts == [0, 1, 0]
 
 
+@pytest.mark.expensive
 @pytest.mark.filterwarnings("error:set_epoch")
 def test_workers_without_set_epoch_warn_once(tmp_path_factory, monkeypatch):
     monkeypatch.setattr("common.sets.dataloader._worker_has_warned", mmap.mmap(-1, 1))

@@ -62,6 +62,7 @@ def small_form(text: str) -> tuple[str, list]:
     return text, next((options[key].split() for key in options if key in text), [])
 
 
+@pytest.mark.expensive
 def test_every_command_runs(place):
     run_manual("lbm", share_once(manual_commands("lbm")), place, small_form)
     assert [path.name for path in (place / "data/lbm_own/kubric").glob("[!.]*")] == ["one_0000"]

@@ -20,6 +20,7 @@ def photos() -> list[np.ndarray]:
     return [read_image(ROOT / "demo" / name) for name in ("room.jpg", "left.jpg")]
 
 
+@pytest.mark.expensive
 def test_stereo(photos):
     model = load_stereo("base")
     errors = []

@@ -70,6 +70,7 @@ CASES = [
 ]
 
 
+@pytest.mark.expensive
 @pytest.mark.filterwarnings("ignore:an image", "ignore:.*use autocast")
 @pytest.mark.parametrize("device, rule, name", CASES)
 def test_contract(device, rule, name):
@@ -88,6 +89,7 @@ def test_moge_takes_a_field_of_view_for_each_image():
         model.infer(images, [60, 70, 80])
 
 
+@pytest.mark.expensive
 def test_stereo_takes_batches_and_whatever_numpy_can_stack():
     subject = Subject("stereo", "cpu")
     right = subject.infer()["main"]
@@ -98,6 +100,7 @@ def test_stereo_takes_batches_and_whatever_numpy_can_stack():
     assert_close(batch["main"][1].numpy(), right, rtol=0, atol=1e-3)
 
 
+@pytest.mark.expensive
 def test_stereo_has_the_true_gradient_without_detaching():
     subject = Subject("stereo", "cpu")
     model = subject.model.requires_grad_(False)
@@ -131,6 +134,7 @@ def test_a_cast_rounds_neither_cell_centres_nor_the_noise_schedule():
     assert model.transformer.layers[0].centers[-1].tolist() == [1022, 30]
 
 
+@pytest.mark.expensive
 def test_pi3x_adds_its_conditions_without_changing_the_rest(tmp_path):
     state = tiny_x().state_dict()
     torch.save({"model": state, "config": X_SIZES | {"resolution": [42, 28]}}, tmp_path / "x.pt")
@@ -168,6 +172,7 @@ for folder in ("lbm", "stereo", "moge", "pi3", "mvdiff"):
 """
 
 
+@pytest.mark.expensive
 def test_imports_change_no_settings():
     subprocess.run([sys.executable, "-c", QUICK_START + IMPORTS], cwd=ROOT, check=True)
 
@@ -216,6 +221,7 @@ def in_threads(calls: list) -> list:
         return list(pool.map(call_with_the_others, calls))
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", one_of(NETWORKS, "lbm", "pi3x"))
 def test_threads_share_a_model_from_its_first_call(name):
     alone, shared = Subject(name, "cpu"), Subject(name, "cpu")
@@ -225,6 +231,7 @@ def test_threads_share_a_model_from_its_first_call(name):
     assert_equal(in_threads([partial(shared.infer, form) for form in 2 * forms]), 2 * right)
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", one_of(NETWORKS, "moge2", "mvdiff"))
 def test_an_earlier_call_changes_neither_the_model_nor_its_copies(name):
     right = Subject(name, "cpu").infer()
@@ -246,6 +253,7 @@ def no_user_warning():
         yield
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", one_of(NETWORKS, "lbm", "pi3", "mvdiff"))
 def test_pil_images_give_the_results_of_arrays_and_neither_warns(name):
     subject = Subject(name, "cpu")
@@ -287,6 +295,7 @@ def test_lbms_refinement_takes_pil_images_and_names_a_spent_iterator():
         assert_equal(lbm_baselines.refine(frames, queries, tracks), tracks)
 
 
+@pytest.mark.expensive
 def test_pi3s_refinement_takes_pil_images_and_names_a_spent_iterator():
     subject = Subject("pi3", "cpu")
     refine = partial(refine_cameras, out=subject.model.infer(subject.images), warn=None)
@@ -385,6 +394,7 @@ def test_moge_warns_of_a_field_of_view_that_is_not_in_degrees(fov_x):
         Subject("moge2", "cpu").model.infer(torch.rand(2, 3, 28, 42), fov_x)
 
 
+@pytest.mark.expensive
 def test_moge_warns_of_a_panorama_that_is_not_whole():
     infer = partial(infer_panorama, Subject("moge2", "cpu").model, view_size=28, num_tokens=4)
     with no_user_warning():
@@ -403,6 +413,7 @@ def test_mvdiff_warns_of_a_picture_without_alpha(form, tmp_path):
         assert "color" in subject.infer(lambda _: picture)
 
 
+@pytest.mark.expensive
 def test_stereo_warns_of_one_image_twice():
     subject = Subject("stereo", "cpu")
     for form in (np.copy, subject.tensor):
@@ -410,6 +421,7 @@ def test_stereo_warns_of_one_image_twice():
             subject.model.infer(form(subject.images[0]), form(subject.images[0]), iters=1)
 
 
+@pytest.mark.expensive
 def test_check_pair_finds_swapped_unrectified_and_equal_views():
     wall = texture(168, 280)
     left, right = wall[:160, :240], wall[:160, 10:250]

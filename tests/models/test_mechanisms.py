@@ -10,6 +10,8 @@ from repetitions import repetition
 
 from common.zoo.pretrained import ENCODER
 
+pytestmark = pytest.mark.expensive
+
 slow = pytest.mark.slow
 
 # {(part, metric): its least gain in small and base}, about half of that in ablations.py

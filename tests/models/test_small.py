@@ -50,11 +50,13 @@ def test_lbm(evaluate):
     assert scores["small"]["delta_avg"] > 1.5 * scores["points never move"]["delta_avg"]
 
 
+@pytest.mark.expensive
 def test_stereo(evaluate):
     scores = evaluate("stereo")
     assert scores["small"]["per_image"]["epe"] < 0.5 * scores["best constant"]["per_image"]["epe"]
 
 
+@pytest.mark.expensive
 def test_moge(evaluate):
     (scores,) = evaluate("moge")["results"].values()
     error = "depth_affine_invariant.rel"
@@ -62,11 +64,13 @@ def test_moge(evaluate):
     assert scores["small"][error] < 0.8 * scores["constant plane"][error]
 
 
+@pytest.mark.expensive
 def test_pi3(evaluate):
     """Of the network alone, without bundle adjustment. Guesses have an AUC of 3 %."""
     assert evaluate("pi3")["all"]["auc@30"] > 20
 
 
+@pytest.mark.expensive
 def test_mvdiff(evaluate):
     """Its lead is small: test_mechanisms.py shows that it uses its input."""
     scores = {name: result["mean"]["normal_deg"] for name, result in evaluate("mvdiff").items()}

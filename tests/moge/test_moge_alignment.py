@@ -56,6 +56,7 @@ def test_optimum_over_all_anchors(kind, trunc):
         torch.testing.assert_close(cost(x, y, w, s, t, trunc), best, rtol=1e-5, atol=1e-5)
 
 
+@pytest.mark.expensive
 def test_a_scale_alone_is_the_global_optimum_on_a_fine_grid():
     p, g, w = problems("outliers", 5, 40)
     for trunc in (None, 0.5):

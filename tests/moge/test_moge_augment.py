@@ -60,6 +60,7 @@ def test_fields_of_view_stay_in_their_ranges_and_inside_the_image():
         assert uv.min() > -1e-4 and uv.max() < 1 + 1e-4
 
 
+@pytest.mark.expensive
 def test_a_camera_held_askew():
     """What lies on a plane stays on it, seen from the same place and turned around the axis."""
     K = np.array([[1, 0, 0.5], [0, 4 / 3, 0.5], [0, 0, 1]], np.float32)
@@ -145,6 +146,7 @@ def test_units_limits_and_masks():
     assert not got["depth_mask_fin"][unknown].any() and not got["depth_mask_inf"][unknown].any()
 
 
+@pytest.mark.expensive
 def test_evaluation_sample():
     source = instance(size=(180, 240))
     segmentation = np.ones((180, 240), np.uint8)

@@ -136,6 +136,7 @@ def test_a_class_gives_the_losses_and_scores_of_its_files(file, images, tmp_path
     assert "local_points.rel" in expected
 
 
+@pytest.mark.expensive
 def test_further_keys_follow_the_image_and_change_nothing_else(file):
     options = {"image_sizes": [[112, 84]], "image_augmentation": [], "roll": 20.0}
     labelled = MoGeDataset(f"{file}:Labelled", **options)
@@ -165,6 +166,7 @@ def test_a_mixture_has_all_keys_in_a_loader_of_the_users(file, images, capsys): 
     assert "'segmentation' of" in capsys.readouterr().out
 
 
+@pytest.mark.expensive
 def test_further_keys_reach_loss_network_validation_and_drawing(
     file,
     images,  # noqa: F811
@@ -243,6 +245,7 @@ def test_weights_and_runs_never_import_the_class(file, images, tmp_path):  # noq
     assert not (tmp_path / "imported").exists()
 
 
+@pytest.mark.expensive
 def test_check_lists_what_training_then_excludes(file, tmp_path, capsys):
     words = ("--out", tmp_path / "check.png", "--exclude", tmp_path / "bad.txt", "--workers", 1)
     assert call(tools.main, "check", f"{file}:Broken", *words) == 1

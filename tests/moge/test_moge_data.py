@@ -200,6 +200,7 @@ def test_wrong_entries_of_the_config_are_named(root, changes, message):
         dataset({"path": str(root)} | changes)
 
 
+@pytest.mark.expensive
 def test_instances_without_depth_are_replaced_or_end_the_run(root, tmp_path):
     for name in ("0000", "0001"):
         shutil.copytree(root / "train" / name, tmp_path / "set" / name)
@@ -246,6 +247,7 @@ def test_kept_views_come_again_whatever_their_size(root):
     assert len(names) == 40 and len(made.kept) == 4
 
 
+@pytest.mark.expensive
 def test_check_lists_faults_and_draws_the_others(root, tmp_path, capsys):
     target = tmp_path / "set"
     for number in range(4):
@@ -387,6 +389,7 @@ def test_a_wrong_unit_of_depth_is_found_out(tmp_path, truth):
         convert("--depth_scale", "1000", "--overwrite")
 
 
+@pytest.mark.expensive
 def test_a_training_warns_of_depth_in_an_unlikely_unit(root, tmp_path):
     assert dataset({"path": str(root), "depth_unit": 1.0}).sources[0].check().startswith("synth")
     line = dataset({"path": str(root), "depth_unit": 1e4}).sources[0].check()
@@ -409,6 +412,7 @@ def test_whole_scenes_are_held_out():
     assert tools.split(names[:4], 1) == (names[:3], names[3:4])
 
 
+@pytest.mark.expensive
 def test_depth_of_another_kind_is_found_out(root):
     """Distances from the camera, inverse depth, millimetres, normals in other axes."""
     instances = []

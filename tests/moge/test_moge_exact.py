@@ -127,6 +127,7 @@ def assert_geometry(folder, view: street.View, unit: float = 1.0, focal=street.F
     assert json.loads((folder / "fov.json").read_text()) == pytest.approx(fov_of(focal), abs=0.1)
 
 
+@pytest.mark.expensive
 def test_every_file_of_an_image(tmp_path, monkeypatch):
     view, sheets = photograph(tmp_path), record_sheets(monkeypatch, results)
     output = run("infer", Exact(), tmp_path / "street.png", "--out", tmp_path / "my out", "--glb")
@@ -230,6 +231,7 @@ def test_labels(version, tmp_path):
     assert np.allclose(ratio[ratio > 0], 1 if is_metric else ratio.max(), rtol=2e-3)
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("version", ["v1", "v2"])
 def test_an_onnx_file_keeps_its_unit(version, tmp_path, monkeypatch):
     """The file is laid out as by export.py, and holds the exact output as constants."""
@@ -364,6 +366,7 @@ def test_the_other_files_of_a_panorama(panorama):
     assert (corners.max(1) / corners.min(1)).max() < 1.045, "a triangle spans a depth edge"
 
 
+@pytest.mark.expensive
 def test_views_of_a_panorama_that_differ_in_scale_are_joined():
     view = around()
     out = infer_panorama(all_around(version="v1", jitter=0.3), view.image, view_size=192)
@@ -437,6 +440,7 @@ def test_scores_of_version_1_with_the_true_camera_segments_and_edges(score):
     assert min(scores[f"boundary.radius{radius}_f1"] for radius in (1, 2, 3)) > 0.99
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("labels", ["dense", "lidar"])
 def test_scores_at_half_size(labels, score):
     """A label is then half a pixel beside the ray that it is compared with: on the road, that

@@ -100,6 +100,7 @@ def test_the_preserving_losses():
         )
 
 
+@pytest.mark.expensive
 def test_a_preserved_mask_stays_as_it_is(lidar, tmp_path):
     words = ("data.replay=0", "val.datasets=[]", "max_steps=2", "ema=false", "preserve=mask")
     output = fine_tune("small", lidar, tmp_path, *words, "optimizer.params.0.weight_decay=0")
@@ -110,6 +111,7 @@ def test_a_preserved_mask_stays_as_it_is(lidar, tmp_path):
         assert torch.equal(before[key].float(), after[key]) != is_trained
 
 
+@pytest.mark.expensive
 def test_a_run_with_a_teacher_resumes_without_its_init(init, lidar, tmp_path):
     words = ("data.datasets.0.label_type=lidar", "val.datasets=[]", "steps=3")
     output = fine_tune(init, lidar, tmp_path / "whole", *words)
@@ -123,6 +125,7 @@ def test_a_run_with_a_teacher_resumes_without_its_init(init, lidar, tmp_path):
     same_end(tmp_path / "whole", tmp_path / "parts", 3)
 
 
+@pytest.mark.expensive
 def test_a_resumed_run_keeps_training_its_mask(lidar, tmp_path):
     """It began without `preserve`, as the runs of 0.9 did."""
     words = ("data.replay=0", "val.datasets=[]")
@@ -141,6 +144,7 @@ def test_an_image_without_sky_only_closes_holes():
     assert valid[:, 0].int().tolist() == [[1, 1, 1, 0], [0, 1, 0, 0]]
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("term, is_held", [("mine", True), ("mask_l2", False)])
 def test_an_own_loss_gets_all_labels(term, is_held, lidar, tmp_path, monkeypatch):
     """And if it replaces the mask's loss, no teacher works against it."""
@@ -157,6 +161,7 @@ def test_an_own_loss_gets_all_labels(term, is_held, lidar, tmp_path, monkeypatch
     assert ("loss/preserve_mask" in metrics(tmp_path)[1]) == is_held
 
 
+@pytest.mark.expensive
 def test_labels_train_wherever_an_image_has_them(init, lidar, images, tmp_path):  # noqa: F811
     words = "data.datasets.0.depth_unit=1 val.datasets=[] steps=8 data.replay=0.5"
     # Aligning the published numbers of points and patches would take most of the time
@@ -173,6 +178,7 @@ def test_labels_train_wherever_an_image_has_them(init, lidar, images, tmp_path):
     assert "preserve: null" in (tmp_path / "config.yaml").read_text()
 
 
+@pytest.mark.expensive
 def test_the_teacher_shares_frozen_weights_and_stored_features(init, lidar, tmp_path, monkeypatch):
     calls = []
     layers = EncoderV2.layers
@@ -213,6 +219,7 @@ def test_the_teacher_holds_normals_and_scale(init, lidar, tmp_path):
     assert held[0] < free[0] / 2 and held[1] < free[1] / 2
 
 
+@pytest.mark.expensive
 def test_plain_preserves_and_resumes(init, lidar, images, tmp_path, monkeypatch):  # noqa: F811
     monkeypatch.setitem(plain.TINY, "workers", 0)
     monkeypatch.setitem(plain.TINY, "schedule", "halving")  # which does not depend on --steps

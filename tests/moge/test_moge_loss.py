@@ -66,6 +66,7 @@ def one(values, i):
     return {name: value[i : i + 1] for name, value in values.items()}
 
 
+@pytest.mark.expensive
 def test_a_mixed_batch_is_the_mean_of_its_images(monkeypatch):
     labels = ["synthetic", "lidar", "synthetic", "lidar"]
     output, batch = make_batch(labels)

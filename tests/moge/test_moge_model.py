@@ -143,6 +143,7 @@ def test_normals_of_points_that_were_enlarged_show_no_stripes():
     assert (normal * exact)[0, 20:-10, 20:-10].sum(-1).min() > math.cos(math.radians(3))
 
 
+@pytest.mark.expensive
 def test_ours_and_published_files_load_strictly(section, tmp_path, recwarn):
     """Published ones hold arguments that the official code has left behind, which is no news."""
     model = build(section)

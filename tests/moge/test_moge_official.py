@@ -46,6 +46,7 @@ def test_both_layouts_give_the_same_config(name, parse):
     assert parse(regrouped(name)) == parse(config.read(CONFIGS / name))
 
 
+@pytest.mark.expensive
 def test_both_layouts_train_to_the_same_losses(images, tmp_path):  # noqa: F811
     (tmp_path / "today.json").write_text(json.dumps(regrouped("tiny.yaml")))
     words = [*SMALL.split(), "--model", json.dumps(V1), "--data.datasets.0.path", images]

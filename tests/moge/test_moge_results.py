@@ -75,6 +75,7 @@ def test_the_mesh_of_a_panorama_closes_and_faces_inwards(tmp_path):
     assert np.array_equal(grid[:, 0], grid[:, -1])
 
 
+@pytest.mark.expensive
 def test_glb_and_the_options_without_effect(tmp_path, monkeypatch):
     words = ["moge/infer.py", "demo/cup.jpg", *SMALL, "--out", tmp_path]
     assert "no effect" not in script(*words, "--maps", "--ply")
@@ -90,6 +91,7 @@ def test_glb_and_the_options_without_effect(tmp_path, monkeypatch):
     assert "--glb needs trimesh: pip install" in script(*words, "--glb", code=2)
 
 
+@pytest.mark.expensive
 def test_depth_of_a_portrait_video_beside_an_image_of_its_name(tmp_path):
     frames = [np.rot90(read_image(path)[:250, :320]) for path in sorted(ROOT.glob("demo/walk/*"))]
     clip = tmp_path / "a.mp4"
@@ -117,6 +119,7 @@ def test_depth_of_a_portrait_video_beside_an_image_of_its_name(tmp_path):
     assert "--panorama takes images" in output
 
 
+@pytest.mark.expensive
 def test_a_video_has_one_colour_range_and_constant_memory(tmp_path):
     def infer(image, fov_x=None):
         """The left half stays at 2 m, while the right half moves away."""

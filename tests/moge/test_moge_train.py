@@ -141,6 +141,7 @@ def test_the_users_command(images, tmp_path):
     assert "train/comparison" in tags["images"]
 
 
+@pytest.mark.expensive
 def test_version_2_trains_and_is_fine_tuned_without_a_head(images, tmp_path):
     """The published losses of MoGe-2 on metric data; `init` takes what fits and names the rest."""
     entry = {"name": "metric", "path": str(images), "label_type": "synthetic", "depth_unit": 1.0}
@@ -222,6 +223,7 @@ WRONG = [
 ]
 
 
+@pytest.mark.expensive
 @pytest.mark.filterwarnings("ignore:MoGe v1 has no 'dim_projection'")
 def test_each_mistake_gives_one_line(tiny, tmp_path, straight, monkeypatch):
     monkeypatch.chdir(ROOT)
@@ -283,6 +285,7 @@ def test_results_of_equal_names_do_not_overwrite_each_other():
     assert infer.result_names(images) == ["a_1_jpg", "b_1_jpg", "b_1_png", "2"]
 
 
+@pytest.mark.expensive
 def test_inference_writes_instances_of_the_data_format(images, straight, tmp_path, monkeypatch):
     photos = tmp_path / "photos"
     photos.mkdir()
@@ -312,6 +315,7 @@ def test_inference_writes_instances_of_the_data_format(images, straight, tmp_pat
     assert sorted(path.name for path in (tmp_path / "share").iterdir()) == [".written", "1"]
 
 
+@pytest.mark.expensive
 def test_inference_of_panoramas_and_of_what_it_cannot_use(images, straight, tmp_path):
     photo = images / "val/0000/image.jpg"
     wide = np.tile(read_image(photo), (1, 2, 1))[:, :128]
@@ -327,6 +331,7 @@ def test_inference_of_panoramas_and_of_what_it_cannot_use(images, straight, tmp_
     assert output.strip().splitlines()[-1] == "error: nowhere.jpg: no such image or folder"
 
 
+@pytest.mark.expensive
 def test_evaluation_shares_the_images_out(images, straight, tmp_path):
     words = f"""--data {images} --split .val.txt --width 56 --height 42 --baselines
         --out {tmp_path}/scores.json --pictures {tmp_path}/pictures"""
@@ -341,6 +346,7 @@ def test_evaluation_shares_the_images_out(images, straight, tmp_path):
     assert written == [".jpg", ".jpg", ".written"]
 
 
+@pytest.mark.expensive
 def test_evaluation_of_several_sets_and_a_baseline_of_ones_own(images, tmp_path, capsys):
     poor = tmp_path / "poor"
     shutil.copytree(images, poor)
@@ -392,6 +398,7 @@ def test_an_evaluation_that_breaks_off_leaves_its_results(images, tmp_path, monk
     assert results == {"set": {"constant plane": {"depth.rel": 0.5}}}
 
 
+@pytest.mark.expensive
 def test_a_perfect_prediction_scores_zero_and_an_oracle_knows_the_camera(images, straight):
     entry = {"path": images, "split": ".val.txt", "width": 56, "height": 42, "depth_unit": 1.0}
     entry = eval.open_set(entry)

@@ -167,6 +167,7 @@ def test_clean_normals_have_unit_length_and_no_undefined_values(root):
     assert error < 1e-3 and former > 0.05
 
 
+@pytest.mark.expensive
 def test_one_domain_at_a_time(root):
     joint = make(root, background="white")
     for pred_type, expected in (("mix", {True, False}), ("color", {False}), ("normal", {True})):
@@ -341,6 +342,7 @@ def test_views_that_do_not_belong_together_are_told(chair, what):
     assert what in fault and bool(what) == bool(fault)
 
 
+@pytest.mark.expensive
 def test_a_set_with_wrong_normals_is_refused(root, tmp_path):
     home = tmp_path / "renders"
     shutil.copytree(root, home)
@@ -356,6 +358,7 @@ def test_a_set_with_wrong_normals_is_refused(root, tmp_path):
     assert len(check(make(home), tmp_path / "sheet.png")) == 5
 
 
+@pytest.mark.expensive
 def test_colours_alone_need_no_normals(root, tmp_path):
     home = tmp_path / "renders"
     shutil.copytree(root, home, ignore=shutil.ignore_patterns("normals*"))
@@ -469,6 +472,7 @@ def test_a_broken_object_is_replaced_and_told(root, tmp_path):
     assert [batch["rgba"].shape for batch in batches] == [(n, 2, 6, RES, RES, 4) for n in (3, 2)]
 
 
+@pytest.mark.expensive
 def test_prepared_and_packed_objects_give_the_same_samples(root, tmp_path):
     options = {"background": "random", "augment": True}
     prepared = tmp_path / "prepared"
@@ -542,6 +546,7 @@ def test_crops_take_one_window_per_object(tmp_path):
     assert np.array_equal(middle.read(0)["rgba"], middle.read(5)["rgba"])
 
 
+@pytest.mark.expensive
 def test_check_draws_and_names(root, tmp_path):
     home = tmp_path / "renders"
     shutil.copytree(root, home)
@@ -587,6 +592,7 @@ def test_input_pictures_are_framed(tmp_path):
     assert fit_square(Image.new("RGB", (50, 20)), 20, (0.99, 0.5)).size == (20, 20)
 
 
+@pytest.mark.expensive
 def test_infer_gives_for_a_rendering_what_eval_scores(tmp_path):
     folder = tmp_path / "ball"
     folder.mkdir()
@@ -638,6 +644,7 @@ def fill(cache, cfg, frozen) -> None:
         write_arrays(cache.path(name, np.ones(3)), np.savez, files=files, **arrays)
 
 
+@pytest.mark.expensive
 def test_the_cache_gives_what_the_networks_say(root, tmp_path):
     """Without the pictures."""
     home, store = tmp_path / "data", tmp_path / "cache"
@@ -669,6 +676,7 @@ def test_the_cache_gives_what_the_networks_say(root, tmp_path):
                 torch.testing.assert_close(got, value[0], atol=1e-4, rtol=1e-4)
 
 
+@pytest.mark.expensive
 def test_the_cache_goes_by_weights_settings_and_pictures(root, tmp_path):
     home, store = tmp_path / "data", tmp_path / "cache"
     shutil.copytree(root, home)

@@ -149,6 +149,7 @@ def names_in(folder):
     return {path.relative_to(folder).as_posix() for path in folder.rglob("[!.]*.*")}
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     ("options", "domains", "scene"),
     [
@@ -179,12 +180,14 @@ def test_every_file_is_the_truth(options, domains, scene, infer, network, tmp_pa
         assert np.abs(np.array(cell) / 255 - true[..., :3]).max() < 0.2
 
 
+@pytest.mark.expensive
 def test_each_object_of_a_batch_gets_its_own_views(infer, tmp_path):
     infer("--guidance", 2, "--batch", 2, paints=PAINTS)
     for paint in PAINTS:
         check_view(tmp_path / f"out/{paint}/rgb_000_back.png", "color", "back", paint=paint)
 
 
+@pytest.mark.expensive
 def test_the_published_folders_hold_the_truth(infer, tmp_path):
     infer("--published", "--crop_size", 48, "--guidance", 1)
     folder = tmp_path / "out/cropsize-48-cfg1.0/red"
@@ -198,6 +201,7 @@ def test_the_published_folders_hold_the_truth(infer, tmp_path):
         check_view(folder / name, domain, view)
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     "options", [(), ("--domain", "color"), ("--bg_color", "black"), ("--published",)], ids=str
 )
@@ -212,6 +216,7 @@ def test_thin_legs_stay_in_the_alpha_channel(options, infer, tmp_path):
         assert not alphas[:, box < 0].any(), view
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("crop_size", [32, 56])
 def test_the_network_sees_the_object_centred_at_the_crop_size(crop_size, infer, network, tmp_path):
     stool = picture("color", "front").repeat(3, 0).repeat(3, 1)
@@ -242,6 +247,7 @@ def test_the_mesh_is_the_stool(infer, tmp_path, monkeypatch):
     assert np.mean(turntable[..., 0] > 3 * turntable[..., 1]) > 0.01
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("shown", ["front", "right"])
 def test_the_scores_are_perfect(shown, network, tmp_path):
     """The files have normals in each view's own axes, and 8 bits."""

@@ -83,6 +83,7 @@ def rendered(tmp_path_factory):
 # ------------------------------------------------------------------------------ the shape
 
 
+@pytest.mark.expensive
 def test_the_fit_finds_a_shape_that_the_hull_misses(tmp_path, monkeypatch):
     """Also with shifted views, and in a third of the steps."""
     monkeypatch.setattr(_fit, "COARSE_STEPS", 150)
@@ -134,6 +135,7 @@ mesh.main()
 """
 
 
+@pytest.mark.expensive
 def test_a_gpu_gives_the_mesh_of_a_cpu(views, short, tmp_path):
     (tmp_path / "short.py").write_text(f"import sys; sys.path.insert(0, {str(ROOT)!r}){ON_GPU}")
     output = run(tmp_path / "short.py", views, "--out", tmp_path / "gpu.ply", gpu="h100")
@@ -168,6 +170,7 @@ def test_normals_of_renderings_are_rotated_into_the_front_axes(rendered, tmp_pat
     assert np.array_equal(packed.normals, views.normals)
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("domain, words", [("normal", "is grey"), ("color", "silhouettes only")])
 def test_views_of_one_domain(domain, words, tmp_path, short, capsys):
     mesh = reconstruct(write_slab(tmp_path, domains=(domain,)))
@@ -219,6 +222,7 @@ def test_other_cameras(rendered, views, tmp_path, capsys):
 # ------------------------------------------------------------------------------ files and scores
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("suffix, red", [("ply", RED), ("OBJ", RED), ("glb", (147, 3, 3))])
 def test_files_keep_shape_and_colours(suffix, red, views, tmp_path):
     """glTF's vertex colours are linear, and its default material is metallic."""
@@ -234,6 +238,7 @@ def test_files_keep_shape_and_colours(suffix, red, views, tmp_path):
     assert (found.visual.vertex_colors[:, :3] == red).all()
 
 
+@pytest.mark.expensive
 def test_scores_of_known_shapes(capsys):
     ball = trimesh.creation.icosphere(3, radius=2)
     smaller = trimesh.creation.icosphere(3, radius=1.9)
@@ -248,6 +253,7 @@ def test_scores_of_known_shapes(capsys):
     assert "not a closed surface" in output and "bounding boxes" in output
 
 
+@pytest.mark.expensive
 def test_the_truth_of_a_rendered_object(rendered, tmp_path):
     file, folder = rendered
     words = [TOOL, folder, "--out", tmp_path / "cone.glb", "--hull", "--truth", file]
@@ -285,6 +291,7 @@ def test_wrong_options_are_refused_before_the_fit(options, words, views, tmp_pat
 INFER = ["mvdiff/infer.py", "demo/object.png", "--checkpoint", "small", "--steps", 1, "--out"]
 
 
+@pytest.mark.expensive
 def test_infer_writes_a_mesh_and_a_turntable(tmp_path, short):
     script(*INFER, tmp_path, "--mesh", "--published")
     (folder,) = tmp_path.glob("cropsize-*/object")
@@ -298,6 +305,7 @@ def test_infer_refuses_a_model_with_other_cameras(tmp_path, monkeypatch):
     assert not (tmp_path / "out").exists()
 
 
+@pytest.mark.expensive
 def test_a_failed_mesh_does_not_stop_the_other_images(tmp_path, monkeypatch):
     white = lambda _, latents: torch.ones(*latents.shape[:3], 3, 64, 64)
     monkeypatch.setattr("mvdiff.model.Frozen.decode", white)
@@ -314,6 +322,7 @@ def test_missing_packages_are_named_before_any_work(words, tmp_path, monkeypatch
     assert len(output.splitlines()) == 1 and not list(tmp_path.iterdir())
 
 
+@pytest.mark.expensive
 def test_infer_ignores_no_option(tmp_path):
     """--crop_inclusive had no effect beside --published. --crop_size 0 means the default."""
     image = ROOT / "demo" / "object.png"

@@ -116,6 +116,7 @@ def test_a_unet_under_2_million_parameters_by_the_training_config(widths, tmp_pa
     assert same(weights.load_unet(tmp_path), unet)
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("widths", one_of([[8, 16, 32, 32], [8, 16, 64, 64]], [8, 16, 32, 32]))
 def test_the_small_autoencoder_encodes_by_a_linear_map(widths):
     """Its latents are principal components of 8 x 8 pixels."""
@@ -174,6 +175,7 @@ def test_swapping_the_domains_swaps_the_output():
     torch.testing.assert_close(unet(**swapped)["prediction"].flip(1), out, atol=1e-5, rtol=1e-4)
 
 
+@pytest.mark.expensive
 @torch.no_grad()
 def test_every_input_reaches_its_object_and_no_other():
     unet, given = small_unet(), inputs(objects=2)
@@ -213,6 +215,7 @@ def test_a_network_of_one_domain_does_not_see_the_flags():
     assert torch.equal(unet(**given | {"camera": flags})["prediction"], out)
 
 
+@pytest.mark.expensive
 def test_checkpointing_changes_no_gradient():
     gradients = []
     for checkpointing in (False, True):
@@ -223,6 +226,7 @@ def test_checkpointing_changes_no_gradient():
         assert torch.equal(gradient, gradients[1][name]), name
 
 
+@pytest.mark.expensive
 def test_it_learns():
     """A tiny network learns the noise of a few fixed views."""
     torch.manual_seed(0)
@@ -271,6 +275,7 @@ def same(a: nn.Module, b: nn.Module) -> bool:
     return a.keys() == b.keys() and all(torch.equal(a[name], b[name]) for name in a)
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("half", one_of([False, True], True))
 def test_torch_files_with_older_names_are_read(tmp_path, half):
     """In half precision they may be named so; the networks have full precision."""
@@ -295,6 +300,7 @@ def test_torch_files_with_older_names_are_read(tmp_path, half):
     assert same(weights.load_unet(tmp_path / "unet"), unet)  # a part's own folder will do
 
 
+@pytest.mark.expensive
 def test_a_training_may_start_from_the_small_network():
     cfg = train.parse(["--init=small", "--model.cd_attention_mid=true", "--data.pred_type=joint"])
     roots = train.weights_folders(cfg)
@@ -307,6 +313,7 @@ def test_a_training_may_start_from_the_small_network():
     assert small.guidance == 1 and UNet(**SMALL).guidance == 3
 
 
+@pytest.mark.expensive
 def test_how_to_sample_is_stored_with_the_weights(tmp_path):
     cfg = train.parse(["--init=small", "--val.guidance=[1.0,2.0]"])
     frozen = weights.load_frozen(weights.folders_of("small"), "epsilon")
@@ -317,6 +324,7 @@ def test_how_to_sample_is_stored_with_the_weights(tmp_path):
     assert parts.diffusion.prediction_type == "epsilon" and unet.guidance == 2
 
 
+@pytest.mark.expensive
 def test_a_checkpoint_is_read_with_its_averaged_weights(tmp_path):
     """Also where its file is named, as `--unet RUN/checkpoint/STEP.pt`."""
     folder = tmp_path / "run" / "checkpoint"
@@ -335,6 +343,7 @@ def test_a_checkpoint_is_read_with_its_averaged_weights(tmp_path):
     assert weights.read_unet(tmp_path / "begun")[1] == config
 
 
+@pytest.mark.expensive
 def test_weights_that_do_not_fit_are_named(tmp_path, capsys):
     unet, _, _ = write_all(tmp_path)
     state, config = unet.state_dict(), SMALL | {"cd_attention_mid": True}
@@ -451,6 +460,7 @@ def sample_views(unet, seeds, chosen=slice(None), guidance=2.0, eta=1.0, domains
     return sample(unet, Diffusion(), latent, embedding, camera, noise, 4, guidance, eta)
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     "joint, domains",
     one_of([(True, DOMAINS), (False, DOMAINS), (False, ("color",))], (True, DOMAINS)),
@@ -464,6 +474,7 @@ def test_objects_of_a_batch_do_not_mix(joint, domains):
         torch.testing.assert_close(alone[0], together[i], atol=2e-4, rtol=1e-3)
 
 
+@pytest.mark.expensive
 def test_guidance_extrapolates_from_the_prediction_without_picture():
     unet, one = small_unet().eval(), slice(0, 1)
     once = sample_views(unet, [1], one, guidance=1.0, eta=0.0)

@@ -43,6 +43,7 @@ def train(tmp_path, tmp_path_factory):
     return lambda *more, code=0: script(*words, *more, code=code)
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("part", FILES)
 def test_the_named_file_is_used_and_a_resume_keeps_it(part, train, tmp_path):
     run = tmp_path / "run"
@@ -77,6 +78,7 @@ def contents(folder: Path) -> dict[str, bytes]:
     return {path.name: path.read_bytes() for path in folder.iterdir()}
 
 
+@pytest.mark.expensive
 def test_resuming_loses_no_file_of_the_user_and_adds_none(train, tmp_path):
     pipeline = tmp_path / "run/pipeline"
     train()
@@ -91,6 +93,7 @@ def test_resuming_loses_no_file_of_the_user_and_adds_none(train, tmp_path):
         assert {part: contents(pipeline / part) for part in FILES} == before
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", [FILES["vae"], "a_model.safetensors"])
 def test_a_file_that_would_be_loaded_instead_is_renamed_once(name, tmp_path):
     """It replaces the standard file, or comes before it."""
@@ -122,6 +125,7 @@ def test_a_replaced_standard_file_survives_resumes(train, tmp_path):
     assert contents(folder) == files
 
 
+@pytest.mark.expensive
 def test_a_named_variant_is_exported_under_the_standard_name(train, tmp_path):
     named = write_part(tmp_path / "mine", "vae", 1.1, "diffusion_pytorch_model.fp16.safetensors")
     train(f"parts.vae={named}")
@@ -165,6 +169,7 @@ def repository(tmp_path, monkeypatch) -> Path:
     return served
 
 
+@pytest.mark.expensive
 def test_a_file_of_a_repository_may_be_named_and_then_replaced_by_a_copy(
     repository, train, tmp_path
 ):
@@ -201,6 +206,7 @@ def test_another_scaling_factor_gets_another_cache(tmp_path, tmp_path_factory):
         assert "1 written, 0 kept" in output
 
 
+@pytest.mark.expensive
 def test_a_unet_with_another_autoencoder_is_refused(train):
     with pytest.raises(ValueError, match="12 latent channels, the autoencoder 24: pass --checkp"):
         weights.load_model("base", unet=weights.SMALL)

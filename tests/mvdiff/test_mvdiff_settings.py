@@ -15,6 +15,8 @@ from common.weights import read_weights
 from mvdiff import infer, plain, weights
 from mvdiff.model import UNet
 
+pytestmark = pytest.mark.expensive
+
 IMAGE = ROOT / "demo" / "object.png"
 COLOURS = {"data__pred_type": "color", "model__cd_attention_mid": "false"}
 

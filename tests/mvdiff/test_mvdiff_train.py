@@ -111,6 +111,7 @@ def image_variation(folder) -> None:
 # ------------------------------------------------------------------------------ whole runs
 
 
+@pytest.mark.expensive
 def test_two_stages_evaluation_and_inference(renders, tmp_path, go, script):
     """Stage 1 from image-variation weights, stage 2 from its result; what a run leaves is read."""
     image_variation(tmp_path / "variation")
@@ -186,6 +187,7 @@ def test_two_stages_evaluation_and_inference(renders, tmp_path, go, script):
     assert {name: Image.open(published / name).mode for name in modes} == modes
 
 
+@pytest.mark.expensive
 def test_training_from_the_cache(renders, trained, tmp_path, go, script):
     """The same losses as without it, and without the pictures; changed ones are noticed."""
     home, cache = tmp_path / "data", tmp_path / "cache"
@@ -353,6 +355,7 @@ def test_the_target_has_the_offset_of_the_noise_and_not_the_perturbation():
     assert torch.equal(out["latent"][:, 0, 0], batch["condition_mean"])  # nothing is dropped
 
 
+@pytest.mark.expensive
 def test_rates_and_averages_of_the_first_steps(tmp_path):
     """The first update has rate 0 and copies the weights; the averages follow by (1 + n) / (10 +
     n). Rates fall to 1e-7, also where they count for each object of a step.
@@ -378,12 +381,14 @@ def test_rates_and_averages_of_the_first_steps(tmp_path):
         torch.testing.assert_close(list(state.ema.parameters()), averages, atol=1e-6, rtol=1e-4)
 
 
+@pytest.mark.expensive
 def test_a_fresh_network_errs_by_the_noises_power(trained):
     """For both domains and every quarter of the time steps."""
     losses = {name: x for name, x in metrics(trained)[1].items() if name.startswith("loss/")}
     assert len(losses) >= 4 and list(losses.values()) == pytest.approx([1] * len(losses), abs=0.25)
 
 
+@pytest.mark.expensive
 def test_in_16_bit_with_checkpointing_and_a_frozen_trunk():
     """The step that a GPU runs, on a CPU."""
     cfg, frozen = settings("--amp=bf16", "--checkpointing=true", "--trainable_modules=joint_mid")
@@ -436,6 +441,7 @@ def test_a_mistake_gives_one_line_and_leaves_nothing(
     assert not (tmp_path / "bad").exists()
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     "arguments, message",
     [
@@ -455,6 +461,7 @@ def test_an_evaluation_that_cannot_be_is_told_in_one_line(
     assert message in refused(evaluation.main, *words.split())
 
 
+@pytest.mark.expensive
 def test_objects_that_cannot_be_read_are_told(renders, trained, tmp_path, script, refused):
     home = tmp_path / "data"
     shutil.copytree(renders, home)
@@ -472,6 +479,7 @@ def test_objects_that_cannot_be_read_are_told(renders, trained, tmp_path, script
     assert "no object could be read" in refused(evaluation.main, *words)
 
 
+@pytest.mark.expensive
 def test_truth_that_does_not_fit_together_is_not_scored(renders, trained, tmp_path, refused):
     """Neither by eval.py nor by a training."""
     home = tmp_path / "data"

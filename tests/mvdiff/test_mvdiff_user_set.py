@@ -205,6 +205,7 @@ def test_a_class_is_replayed_and_validates_a_run_on_files(renders, mine, tmp_pat
     assert scores(tmp_path / "class") == scores(tmp_path / "files")
 
 
+@pytest.mark.expensive
 def test_further_keys_in_a_loop_of_ones_own(mine):
     dataset = MultiViewDataset(f"{mine}:Labelled", names=["3", "1"], resolution=32)
     dataset.set_epoch(0)

@@ -85,6 +85,7 @@ def draws(*counts) -> list[list[int]]:
     return [rng.choice(count, 10, replace=False).tolist() for count in counts]
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", ["co3d", "re10k"])
 def test_angles(name, evaluate):
     """The second sequence is missing, but takes its turn in the draw. Balls come after bananas."""
@@ -122,6 +123,7 @@ def test_re10k_without_its_list(evaluate, download, tmp_path):
     assert "re10k_test_1719.txt, so all sequences are used" in result.benchmark["deviations"][1]
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     "name, frames, degrees",
     [("sintel", range(18), 20), ("tum", range(0, 270, 3), 60), ("scannet", range(0, 270, 3), 60)],
@@ -147,6 +149,7 @@ def test_trajectories(name, frames, degrees, evaluate):
     assert scores["rpe_trans"] == pytest.approx(np.hypot(0.36 * step, 0.64 * 6), rel=1e-5)
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     "name, frames", [("7scenes", [0, 200]), ("nrgbd", [0, 500]), ("dtu", [0, 5]), ("eth3d", [0, 5])]
 )
@@ -166,6 +169,7 @@ def test_points(name, frames, evaluate):
     assert (scores["acc"], scores["comp"]) == pytest.approx((0.01, 0.01), rel=0.02)
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     "name, frames, pixels, wrong",
     [
@@ -231,6 +235,7 @@ def test_frames_of_unequal_shapes_without_a_benchmark(tmp_path):
     assert scene["images"].shape == (2, 42, 56, 3)
 
 
+@pytest.mark.expensive
 def test_missing_and_damaged_files_are_reported(evaluate, download, tmp_path):
     data = shutil.copytree(download("dtu"), tmp_path / "data")
     for scan in ("scan4", "scan9"):
@@ -273,6 +278,7 @@ def test_mistakes_get_one_line(name, data, words, message, download):
         call(evaluation.main, "--benchmark", name, "--data", download(data), *words.split())
 
 
+@pytest.mark.expensive
 def test_a_real_network_on_two_ranks(download, tmp_path):
     words = ["--benchmark", "re10k", "--data", download("re10k"), "--checkpoint", "small", *SMALL]
     screen = run("pi3/eval.py", *words, "--out", tmp_path / "scores.csv", ranks=2)

@@ -164,6 +164,7 @@ def test_further_keys_follow_the_crop_and_change_nothing_else(home):
     assert Mixture(f"{home}/mine.py:labelled", views=2)[1]["near"].shape == (2, 224, 224)
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("network", one_of(["pi3", "pi3x"], "pi3"))
 def test_further_keys_reach_the_loss_in_a_mixture_and_in_validation(
     home, tmp_path, monkeypatch, network
@@ -210,6 +211,7 @@ def test_a_million_sequences_are_read_only_where_they_are_chosen(home, tmp_path)
     assert len(read()) < 70
 
 
+@pytest.mark.expensive
 def test_frames_of_two_sizes_are_trained_on_checked_and_scored(home, tmp_path):
     name = f"{home}/mine.py:two_sizes"
     assert Mixture(name).read((0, 4, 56, 42))["images"].shape == (4, 42, 56, 3)
@@ -224,6 +226,7 @@ def test_frames_of_two_sizes_are_trained_on_checked_and_scored(home, tmp_path):
     assert labels == pytest.approx(sum((depth > 0).sum() for depth in depths))
 
 
+@pytest.mark.expensive
 def test_optional_keys_and_options(home, tmp_path):
     read = lambda name, **options: Mixture([open_reader("folder", name, **options)]).read(KEY)
     plain = read(home / "files")
@@ -247,6 +250,7 @@ def test_optional_keys_and_options(home, tmp_path):
     assert "pack works only on files" in refusal
 
 
+@pytest.mark.expensive
 def test_a_broken_sequence_is_replaced_in_training_and_left_out_by_eval(home):
     name = f"{home}/mine.py:OneBroken"
     samples = data.Guarded(Mixture(name).read)
@@ -257,6 +261,7 @@ def test_a_broken_sequence_is_replaced_in_training_and_left_out_by_eval(home):
     assert "skipped: " in output and "2 sequences" in output
 
 
+@pytest.mark.expensive
 def test_a_sequence_with_a_lost_pose_is_checked_and_scored(home):
     name = f"{home}/mine.py:lost"
     (line,) = agreement.check([find_reader(name)])
@@ -265,6 +270,7 @@ def test_a_sequence_with_a_lost_pose_is_checked_and_scored(home):
     assert "1 sequence" in script("pi3/eval.py", "--checkpoint", "small", *words)
 
 
+@pytest.mark.expensive
 def test_float_millimetres_are_not_blamed_on_the_poses(home):
     finding = agreement.examine(find_reader(f"{home}/mine.py:millimetres"), 0)
     assert "divide it by 1000" in finding.fault and not finding.setting

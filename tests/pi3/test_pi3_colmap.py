@@ -36,6 +36,7 @@ def turned(image: np.ndarray, path) -> None:
     Image.fromarray(np.rot90(image)).save(path, exif=exif, quality=95)
 
 
+@pytest.mark.expensive
 def test_refined_cameras_of_three_kinds_project_the_true_points(tmp_path, monkeypatch):
     """Landscape, portrait by EXIF, and zoomed; the network's focal length and poses are off."""
     frames = views(4, 0, frames=4, size=(480, 480), fov=(70.0, 70.0))
@@ -109,6 +110,7 @@ def test_refined_cameras_of_three_kinds_project_the_true_points(tmp_path, monkey
     np.testing.assert_allclose(pose[:3, :3], stored["camera_to_world"][2, :3, :3], atol=1e-5)
 
 
+@pytest.mark.expensive
 def test_images_are_upright_and_whole_and_points_have_their_colours(tmp_path):
     for folder in "ab":
         (tmp_path / folder).mkdir()
@@ -147,6 +149,7 @@ def test_images_are_upright_and_whole_and_points_have_their_colours(tmp_path):
     assert model.num_points3D() == 2000
 
 
+@pytest.mark.expensive
 def test_cut_outs_keep_their_alpha_and_names_become_ascii(tmp_path):
     alpha = np.zeros(read_image(SHELF[0]).shape[:2], np.uint8)
     alpha[40:200, 60:260] = 255
@@ -165,6 +168,7 @@ def test_cut_outs_keep_their_alpha_and_names_become_ascii(tmp_path):
         assert np.array_equal(stored[alpha > 0, :3], read_image(source)[alpha > 0])
 
 
+@pytest.mark.expensive
 def test_a_video_into_a_used_folder(tmp_path):
     out = tmp_path / "out"
     export(SHELF[:3], out)
@@ -185,6 +189,7 @@ def test_a_video_into_a_used_folder(tmp_path):
     assert "colmap is from an earlier run" in output
 
 
+@pytest.mark.expensive
 def test_a_refinement_without_matches_says_so_on_a_gpu(tmp_path):
     for name in "ab":
         write_image(tmp_path / f"in/{name}.png", np.full((48, 64, 3), 90, np.uint8))

@@ -106,6 +106,7 @@ def sample_of(reader, item: int = 0, views: int = 3, seed: int = 0, **options) -
     return mixture.sample(reader, item, views, SIZE, np.random.default_rng(seed))
 
 
+@pytest.mark.expensive
 def test_conventions_against_rendered_scenes(tmp_path_factory):
     """Points of one view, moved by the poses, lie on the surface that another one sees."""
     reader = TartanAir(small_scenes(tmp_path_factory))
@@ -194,6 +195,7 @@ def keys_of(words: dict, first: int, last: int) -> list[list[tuple]]:
     return list(plan(cfg, first, last))
 
 
+@pytest.mark.expensive
 def test_batches_follow_from_seed_and_step():
     options = {"data.resolution": None, "batch_size": 64}
     steps = keys_of(options, 0, 150)
@@ -233,6 +235,7 @@ def test_the_world_size_does_not_change_the_samples(monkeypatch):
     assert sorted(chain(alone)) == sorted(chain(shared))
 
 
+@pytest.mark.expensive
 def test_samples_are_functions_of_their_keys(tmp_path: Path):
     readers = [RGBDFolder(write_folder(tmp_path / "own")), CO3D(write_co3d(tmp_path / "co3d"))]
     mixture = Mixture(readers, [3, 1], seed=4)
@@ -275,6 +278,7 @@ def test_rgbd_folder(tmp_path: Path):
     assert len(RGBDFolder(tmp_path)) == 1
 
 
+@pytest.mark.expensive
 def test_an_empty_depth_map_is_no_bad_sample(tmp_path: Path):
     """Its samples are replaced by those of the next attempts, as when they counted as bad."""
     folder = write_folder(tmp_path)
@@ -320,6 +324,7 @@ def test_broken_intrinsics_are_named(tmp_path: Path, content: str | None):
         sample_of(RGBDFolder(tmp_path))
 
 
+@pytest.mark.expensive
 def test_a_sequence_with_too_few_frames_is_replaced(tmp_path: Path):
     root = write_scannet(tmp_path)
     shutil.copytree(root / "scene0001_00", root / "scene0002_00")
@@ -407,6 +412,7 @@ def test_tartanair_that_is_broken(tmp_path: Path):
         reader.frame(0, 0)
 
 
+@pytest.mark.expensive
 def test_check_covers_every_split_and_goes_on_after_a_bad_scene(tmp_path: Path):
     def check(root: Path) -> str:
         picture = tmp_path / "check.png"

@@ -201,6 +201,7 @@ def infer(tmp_path):
 # ------------------------------------------------------------------------------ one pass
 
 
+@pytest.mark.expensive
 def test_every_file_of_a_drive(infer, monkeypatch):
     drive, sheets = Drive(street.drive(3), lorry=0.9), record_sheets(monkeypatch, results)
     result = infer(drive)
@@ -236,11 +237,13 @@ def cameras_apart(path) -> float:
     return (first.max() - last.max()) / len(image) if len(first) and len(last) else 0.0
 
 
+@pytest.mark.expensive
 def test_confident_hills_do_not_reduce_the_map_of_the_cameras_to_a_spot(infer):
     """The drive is 12 m long, and nine tenths of the points lie within 80 m."""
     assert cameras_apart(infer(Drive(street.drive(3, 6.0))).folder / "cameras.png") > 0.05
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("edge", ["none", "depth"])
 def test_edge_filters_and_another_size(edge, infer):
     drive = Drive(street.drive(2), (280, 210))  # the network's pixels are not square
@@ -250,6 +253,7 @@ def test_edge_filters_and_another_size(edge, infer):
     assert np.array_equal(result.keep, np.isfinite(result.true)) == (edge == "none")
 
 
+@pytest.mark.expensive
 def test_a_video_and_fewer_points(tmp_path):
     drive = Drive(street.drive(5))
     with Mp4Writer(tmp_path / "drive.mp4", drive.size[::-1], 10) as writer:
@@ -266,6 +270,7 @@ def test_a_video_and_fewer_points(tmp_path):
     assert relative(points, true[np.linspace(0, len(true) - 1, 500).astype(int)]).max() < 2e-3
 
 
+@pytest.mark.expensive
 def test_wrong_rays_in_the_sky_leave_the_intrinsics_alone(infer):
     result = infer(Drive(street.drive(2), sky_rays=0.7))
     assert result.lens_error() < 1e-3 and result.arrays["misfit"].max() < 1e-3
@@ -273,6 +278,7 @@ def test_wrong_rays_in_the_sky_leave_the_intrinsics_alone(infer):
     result.assert_exact()
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("confidence", ["none", "low everywhere"])
 def test_without_confident_pixels_all_are_used(confidence, tmp_path):
     """For the intrinsics and for the join of chunks. The garbage in the sky is the same in all."""
@@ -331,6 +337,7 @@ def assert_project(result: Result, share: float) -> None:
         assert (true.sky | true.moving).mean() < 0.02
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(("sky_rays", "words"), [(1.0, ["--focal_per_view"]), (0.7, [])])
 def test_a_colmap_project(sky_rays, words, infer):
     drive = Drive(street.drive(3), (160, 90), lorry=0.9, sky_rays=sky_rays)
@@ -363,6 +370,7 @@ def test_refinement_keeps_a_good_result(scene, infer, quick):
 # ------------------------------------------------------------------------------ chunks
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(("chunk", "overlap"), [(3, 1), (4, 3)])
 def test_exact_chunks_join_exactly(chunk, overlap, infer):
     drive = Drive(street.drive(6), lorry=0.9)
@@ -370,6 +378,7 @@ def test_exact_chunks_join_exactly(chunk, overlap, infer):
     assert drive.calls == 3
 
 
+@pytest.mark.expensive
 def test_far_points_do_not_decide_the_join(infer):
     """Consecutive calls agree up to 10 m, and differ by 2 % at 100 m. A step is 1.5 m."""
     result = infer(Drive(street.drive(6), bend=0.01), "--chunk", 4, "--overlap", 2)
@@ -385,6 +394,7 @@ METRES = {"is_metric": True, "scales": (1.15, 0.9, 1.05)}  # Pi3X's own metres a
 CHUNKS = ["--chunk", 3, "--overlap", 1]
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     ("known", "words"),
     [
@@ -401,6 +411,7 @@ def test_a_given_unit_holds_for_the_whole_result(known, words, infer):
     result.assert_exact()
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("jitter", [0.0, 0.01])
 def test_a_given_unit_holds_if_the_car_stands_at_first(jitter, tmp_path):
     """jitter: of the given poses, in metres."""
@@ -415,6 +426,7 @@ def test_a_given_unit_holds_if_the_car_stands_at_first(jitter, tmp_path):
     assert result.unit == pytest.approx(1, abs=0.02) and result.place_errors().max() < 0.1
 
 
+@pytest.mark.expensive
 def test_no_given_unit_keeps_the_metres_of_the_network(infer):
     result = infer(Drive(street.drive(5), **METRES), "--no-given_unit", *CHUNKS, poses=ALL)
     assert result.unit == pytest.approx(1 / 1.15, rel=1e-3)
@@ -479,6 +491,7 @@ def above(scores: dict[str, float], **limits: float) -> dict[str, float]:
     return {name: scores[name] for name, limit in limits.items() if not scores[name] < limit}
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("labels", LABELS)
 def test_scores_at_the_size_of_the_labels(labels, score):
     scores = score(labels, GRID, GRID)

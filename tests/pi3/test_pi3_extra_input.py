@@ -19,6 +19,7 @@ def with_switch(forward):
     return lambda self, images, given=None, verbose=False: forward(self, images, given)
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("edit", [with_input, with_switch])
 def test_an_input_that_infer_does_not_pass_leaves_the_comparison_out(edit, tmp_path, monkeypatch):
     write_sequence(tmp_path / "data/one", walk(8)[:4])

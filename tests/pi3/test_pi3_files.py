@@ -122,6 +122,7 @@ def test_the_largest_code_means_no_reading(tmp_path):
         assert not read[0, :5].any() and np.allclose(read[1:], DEPTH[1:] / 1000)
 
 
+@pytest.mark.expensive
 def test_frames_that_cannot_be_used_are_counted(tmp_path, capsys):
     write_small(tmp_path, range(8))
     for name in (2, 3):
@@ -136,6 +137,7 @@ def test_frames_that_cannot_be_used_are_counted(tmp_path, capsys):
     assert "depth from 1 to 1.19 m, integer values read as millimetres" in output
 
 
+@pytest.mark.expensive
 def test_intrinsics_for_images_of_another_size(frames, tmp_path):
     folder = write_sequence(tmp_path, frames)
     for zoom in (0.5, 1.25, 2.0):
@@ -148,6 +150,7 @@ def test_intrinsics_for_images_of_another_size(frames, tmp_path):
             agreement.check([RGBDFolder(folder)])
 
 
+@pytest.mark.expensive
 def test_depth_arrays_in_millimetres(frames, tmp_path):
     folder = write_sequence(tmp_path, frames)
     for number, (_, depth, _) in enumerate(frames):
@@ -375,6 +378,7 @@ def test_photographs_beside_the_model(frames, tmp_path):
     assert np.array_equal(first_shot(source, images=tmp_path / "photos").image, frames[0][0])
 
 
+@pytest.mark.expensive
 def test_convert_follows_photographs_beside_the_model(frames, tmp_path):
     source = write_colmap(tmp_path / "in/colmap", frames[:3], "txt")
     (source / "images").rename(tmp_path / "in/images")
@@ -387,6 +391,7 @@ def test_convert_follows_photographs_beside_the_model(frames, tmp_path):
     assert not (out / "renamed").exists()
 
 
+@pytest.mark.expensive
 def test_models_that_share_a_folder_of_photographs_are_told_apart(frames, tmp_path):
     photos = (write_colmap(tmp_path / "in/a", frames[:4], "txt") / "images").rename(tmp_path / "p")
     words = "convert", tmp_path / "in", tmp_path / "out", "--images", photos
@@ -425,6 +430,7 @@ def test_cameras_that_change_with_the_focus(frames, tmp_path):
     assert [shot.intrinsics[0, 0] for shot in shots] == [80, 81, 82]
 
 
+@pytest.mark.expensive
 def test_one_bad_frame_or_capture_does_not_stop_the_others(frames, tmp_path, capsys):
     for name in "abc":
         write_polycam(tmp_path / "in" / name, frames[:4], "")
@@ -449,6 +455,7 @@ def test_blank_lines_in_colmaps_text(frames, tmp_path):
     assert len(read_all(colmap.colmap(folder))) == 3
 
 
+@pytest.mark.expensive
 def test_only_the_chosen_frames_are_decoded(frames, tmp_path, monkeypatch):
     read = []
     note = lambda path, *_, **__: read.append(path) or read_image(path)
@@ -540,6 +547,7 @@ def test_scores_as_a_table(tmp_path):
     assert table == ["sequence,acc,ate,refined", "room 1,1.0,0.25,False", "room 2,,0.5,False"]
 
 
+@pytest.mark.expensive
 def test_former_tool_commands(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(sys, "path", sys.path[:])
 

@@ -31,6 +31,7 @@ def adjusted(turn: float, travel: float, seed: int = 0, **changes):
     return cameras, points, sights
 
 
+@pytest.mark.expensive
 def test_the_uncertainty_predicts_the_scatter_of_repeated_adjustments():
     trials = [adjusted(0.1, 0.2, seed, focal_error=10.0) for seed in range(40)]
     scatter = np.std([np.log(cameras.focal) for cameras, _, _ in trials])
@@ -63,6 +64,7 @@ def test_the_camera_of_an_unmatched_view_is_not_reported():
     assert undetermined(cameras, points, sights.of(sights.view < 3), UNKNOWN) == []
 
 
+@pytest.mark.expensive
 def test_refine_warns_of_a_camera_that_slides_and_changes_no_result(monkeypatch):
     cameras, _, sights = adjusted(0, 0.05)
     monkeypatch.setattr(refinement, "find_sights", lambda *_: sights)

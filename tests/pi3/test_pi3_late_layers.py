@@ -38,6 +38,7 @@ def file(whole, tmp_path):
     return tmp_path / "x.pt"
 
 
+@pytest.mark.expensive
 def test_a_call_during_the_load_waits_for_it(whole, file):
     model, fit = weights.load_model(file), weights.fit_weights
     loading, answered = threading.Event(), threading.Event()
@@ -57,6 +58,7 @@ def test_a_call_during_the_load_waits_for_it(whole, file):
     assert fitted.call_count == 1
 
 
+@pytest.mark.expensive
 def test_a_failed_load_leaves_nothing_and_is_tried_again(whole, file):
     model = weights.load_model(file)
     before = copy.deepcopy(model.state_dict())
@@ -68,6 +70,7 @@ def test_a_failed_load_leaves_nothing_and_is_tried_again(whole, file):
     assert_equal(infer(model), infer(whole))
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("lost", ["depth_emb", "ray_embed"])
 def test_a_file_without_one_of_them_fails_at_every_call(whole, file, lost):
     save({key: it for key, it in whole.state_dict().items() if not key.startswith(lost)}, file)
@@ -78,6 +81,7 @@ def test_a_file_without_one_of_them_fails_at_every_call(whole, file, lost):
     assert_equal(model.infer(IMAGES), whole.infer(IMAGES))
 
 
+@pytest.mark.expensive
 def test_other_weights_in_the_file_are_refused_and_the_same_ones_are_taken(whole, file):
     model = weights.load_model(file)
     save({key: 1.001 * value for key, value in whole.state_dict().items()}, file)
@@ -91,6 +95,7 @@ def test_other_weights_in_the_file_are_refused_and_the_same_ones_are_taken(whole
     assert_equal(infer(model), infer(whole))
 
 
+@pytest.mark.expensive
 def test_a_relative_name_survives_a_change_of_folder(whole, file, monkeypatch):
     monkeypatch.chdir(file.parent)
     model = weights.load_model(file.name)
@@ -98,6 +103,7 @@ def test_a_relative_name_survives_a_change_of_folder(whole, file, monkeypatch):
     assert_equal(infer(model), infer(whole))
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("clone", [copy.deepcopy, lambda it: pickle.loads(pickle.dumps(it))])
 def test_a_copy_loads_its_own_layers_and_then_needs_no_file(whole, file, clone):
     model = weights.load_model(file)

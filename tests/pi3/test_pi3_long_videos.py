@@ -11,6 +11,7 @@ FRAMES = OVERLAP + 100 * (CHUNK - OVERLAP)
 STEP = 0.05  # of the camera, per frame
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("noise, tolerance", [(0.0, 1e-4), (0.03, 0.03)])
 def test_the_scale_is_kept_over_100_chunks(noise, tolerance, monkeypatch):
     """The camera moves along a slanted wall. Each chunk has a scale and a frame of its own."""

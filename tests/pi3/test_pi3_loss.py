@@ -195,6 +195,7 @@ def test_relative_pose_metrics():
     assert accuracy["rra@5"] == pytest.approx(100 * 10 / 15) and accuracy["rra@15"] == 100
 
 
+@pytest.mark.expensive
 def test_sift_finds_the_camera_before_a_textured_scene():
     scene, cameras = pi3_scenes.sequence(0, 0, 4, size=(240, 320))
     views = [render(scene, camera) for camera in cameras[:3]]
@@ -249,6 +250,7 @@ def test_reconstruction_of_a_moved_surface_is_perfect():
     assert math.isnan(metrics.point_error(surface[:2], surface[:2]))
 
 
+@pytest.mark.expensive
 def test_depth_alignments():
     rng = np.random.default_rng(0)
     truth = 1 + 9 * rng.random((2, 30, 40))
@@ -271,6 +273,7 @@ def test_depth_alignments():
         error(truth, "scale")
 
 
+@pytest.mark.expensive
 def test_depth_is_aligned_as_by_the_official_loop():
     """Adam on the sum of absolute errors, in float32: in float64 the fourth digit differs."""
     rng = np.random.default_rng(2)

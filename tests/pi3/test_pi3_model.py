@@ -131,6 +131,7 @@ def test_every_module_is_called():
             assert name in called, name
 
 
+@pytest.mark.expensive
 def test_checkpointing_changes_memory_and_nothing_else():
     options = [
         {"checkpointing": False},
@@ -172,6 +173,7 @@ def compare(gradients: dict[str, Tensor], expected: dict[str, Tensor], tolerance
         assert error <= tolerance * value.abs().max() + 1e-6, name
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     "depth, first, later",
     [(2, FIRST[:3], LATER[:1]), pytest.param(4, FIRST, LATER, marks=pytest.mark.slow)],
@@ -273,6 +275,7 @@ def test_matches_in_parts_are_those_of_all_views_at_once(views):
     torch.testing.assert_close(displacements(patches, 3, 4), at_once)
 
 
+@pytest.mark.expensive
 def test_memory_of_matches_is_linear_in_the_number_of_views():
     def peak(views: int) -> int:
         patches = torch.randn(views, 36, 8)
@@ -420,6 +423,7 @@ def test_a_checkpoint_loads_with_its_sizes(tmp_path):
         assert torch.equal(got[name], want[name])
 
 
+@pytest.mark.expensive
 def test_the_size_of_the_images_travels_with_the_weights(tmp_path):
     assert load_model("small").resolution == (112, 84)
     cfg = config.Config({"model": SIZES, "data": {"resolution": [42, 28]}})
@@ -437,6 +441,7 @@ def test_the_size_of_the_images_travels_with_the_weights(tmp_path):
         assert load_model(folder.parent).resolution == (56, 42)
 
 
+@pytest.mark.expensive
 def test_pi3x_predicts_metres():
     torch.manual_seed(0)
     model = Pi3X(**SIZES, metric_dim=16, metric_heads=2).eval()
@@ -452,6 +457,7 @@ def test_pi3x_predicts_metres():
     assert torch.allclose(moved[..., :3], factor * place[..., :3], rtol=1e-4)
 
 
+@pytest.mark.expensive
 def test_segformer_file(tmp_path):
     path = tmp_path / "segformer.b0.512x512.ade.160k.pth"
     torch.manual_seed(0)
@@ -552,6 +558,7 @@ def test_intrinsics_follow_the_image_into_its_view():
             known_views([(60, 90), (60, 130)], (180, 120), **known)
 
 
+@pytest.mark.expensive
 def test_conditions_are_loaded_when_they_are_needed(tmp_path):
     whole = tiny_x()
     stored = X_SIZES | {"resolution": [42, 28]}
@@ -570,6 +577,7 @@ def test_conditions_are_loaded_when_they_are_needed(tmp_path):
         Pi3X(**X_SIZES, conditions=False).infer(images, **known)
 
 
+@pytest.mark.expensive
 def test_pi3x_starts_from_pi3(tmp_path):
     source = tiny(train_conf=True)
     torch.save(source.state_dict(), tmp_path / "pi3.pt")

@@ -92,11 +92,13 @@ MISTAKES = {
 }
 
 
+@pytest.mark.expensive
 def test_what_is_right_passes(frames, tmp_path):
     finding = agreement.examine(RGBDFolder(write_sequence(tmp_path, frames)), 0)
     assert not finding.fault and finding.fit > 0.7
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("kind", one_of(MISTAKES, "both", "depth in cm", "half a pixel"))
 def test_every_mistake_is_named_with_its_remedy(frames, tmp_path, kind):
     written, keys = MISTAKES[kind]
@@ -113,6 +115,7 @@ def test_every_mistake_is_named_with_its_remedy(frames, tmp_path, kind):
     assert not right.fault and right.fit > 0.7
 
 
+@pytest.mark.expensive
 def test_depth_that_was_stretched_in_every_map_gets_a_warning(frames, tmp_path):
     """No factor helps, and without one some points seem to fit."""
     folder = write_sequence(tmp_path, frames)
@@ -123,6 +126,7 @@ def test_depth_that_was_stretched_in_every_map_gets_a_warning(frames, tmp_path):
     assert line.startswith("WARNING") and "every depth map spans the full range" in line
 
 
+@pytest.mark.expensive
 def test_check_finds_the_inverted_sequence_among_others(frames, tmp_path, capsys):
     write_sequence(tmp_path / "set/a", frames)
     write_sequence(tmp_path / "set/b", frames, direction="world_to_camera")
@@ -139,6 +143,7 @@ def test_check_finds_the_inverted_sequence_among_others(frames, tmp_path, capsys
     assert "c: the poses are in reverse order" in capsys.readouterr().out
 
 
+@pytest.mark.expensive
 def test_the_end_of_a_single_capture_is_held_out(frames, tmp_path):
     source = write_sequence(tmp_path / "walk", frames)
     call(tools.main, "convert", source, tmp_path / "out", "--val", 1)
@@ -156,6 +161,7 @@ TRAIN = [
 ]
 
 
+@pytest.mark.expensive
 def test_the_third_stage_trains_without_a_sky_network(frames, tmp_path, monkeypatch, capsys):
     folder = write_sequence(tmp_path / "data", frames)
     torch.save(Pi3(**WIDTHS).state_dict(), tmp_path / "model.pt")
@@ -334,6 +340,7 @@ def write_arkitscenes(folder, frames, _):
     np.savetxt(folder / "lowres_wide.traj", lines)
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     "write, form",
     [

@@ -110,6 +110,7 @@ def test_the_commands_of_the_manual(posed, tmp_path):
     assert scores["ate"] > 0 and (tmp_path / "my_poses_map.png").exists()
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     ("form", "setting"),
     [
@@ -125,12 +126,14 @@ def test_poses_of_another_convention_are_found(form, setting, posed, tmp_path):
     assert agreement.examine(RGBDFolder(folder, poses=form[0], axes=form[1]), 0).fit > 0.9
 
 
+@pytest.mark.expensive
 def test_a_depth_folder_without_the_frames_is_still_a_fault(posed, tmp_path):
     folder = shutil.copytree(posed, tmp_path / "other")
     (folder / "depth").mkdir()
     assert "skipped 8 of 8 frames" in RGBDFolder(folder).left_out
 
 
+@pytest.mark.expensive
 def test_a_colmap_model_without_points_has_poses_alone(tmp_path, monkeypatch):
     write_colmap(tmp_path / "capture", walk(3), "bin")
     monkeypatch.setattr(colmap, "depths_of", lambda *_: np.zeros((0, 3)))
@@ -138,6 +141,7 @@ def test_a_colmap_model_without_points_has_poses_alone(tmp_path, monkeypatch):
     assert len(frames) == 3 and not any(read(image).depth.any() for image in frames.values())
 
 
+@pytest.mark.expensive
 def test_they_mix_with_depth_for_pi3x_too(posed, tmp_path_factory):
     readers = [
         RGBDFolder(posed),

@@ -51,6 +51,7 @@ def scene() -> tuple[list[np.ndarray], dict[str, np.ndarray], np.ndarray]:
     return [frame["rgb"] for frame in frames], out, poses
 
 
+@pytest.mark.expensive
 def test_cameras_get_better(scene):
     images, out, truth = scene
     found = refine(images, out)
@@ -60,6 +61,7 @@ def test_cameras_get_better(scene):
     np.testing.assert_allclose(found["points"], world.numpy(), rtol=1e-5, atol=1e-5)
 
 
+@pytest.mark.expensive
 def test_depth_is_bent_towards_the_points(scene):
     images, out, _ = scene
     right = out["local_points"]
@@ -69,6 +71,7 @@ def test_depth_is_bent_towards_the_points(scene):
     assert off.std((1, 2)).mean() < 0.7 * np.log(ramp).std()
 
 
+@pytest.mark.expensive
 def test_what_is_fixed_to_the_camera_does_not_count(scene):
     """Such as a gripper, the bonnet of a car, or a sign that is drawn over the image."""
     images, out, truth = scene
@@ -81,6 +84,7 @@ def test_what_is_fixed_to_the_camera_does_not_count(scene):
     assert max(errors(found["camera_poses"], truth)) < 4
 
 
+@pytest.mark.expensive
 def test_a_view_of_something_else_keeps_its_place_beside_the_others(scene):
     images, out, truth = scene
     found = refine([*images[:3], np.full((240, 320, 3), 90, np.uint8)], out)
@@ -92,6 +96,7 @@ def test_a_view_of_something_else_keeps_its_place_beside_the_others(scene):
     assert min(np.abs(after - before).max((1, 2))) < 0.01  # beside the view that the others joined
 
 
+@pytest.mark.expensive
 def test_images_with_nothing_in_common_stay_as_they_are(scene):
     _, out, _ = scene
     empty = [np.full((240, 320, 3), 90, np.uint8)] * 4
@@ -180,6 +185,7 @@ def test_a_step_solves_the_full_normal_equations():
         np.testing.assert_allclose(value, expected, atol=1e-8)
 
 
+@pytest.mark.expensive
 def test_many_views_are_joined_and_the_last_fits_show_progress():
     truth, _, sights = long_and_short_tracks()
     first = move(truth, np.r_[np.random.default_rng(6).normal(0, 0.05, 98), 0, 0])

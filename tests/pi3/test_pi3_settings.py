@@ -79,6 +79,7 @@ def test_eval_prints_the_figures_of_the_table(home, tmp_path):
     )
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", ["a.pt", "a.safetensors"])
 def test_converted_weights_have_the_format_of_their_suffix_and_their_settings(home, tmp_path, name):
     script("pi3/tools/convert.py", "-i", home / "init.pt", "-o", tmp_path / name)
@@ -116,6 +117,7 @@ def x(home):
     return home / "x.pt"
 
 
+@pytest.mark.expensive
 def test_what_the_data_cannot_judge_is_preserved_also_after_a_resume(home, x, tmp_path):
     words = [*JOINT, f"init={x}", "data.folder.metres=false"]
     output = fit(home / "data", tmp_path / "a", *words)
@@ -131,6 +133,7 @@ def test_what_the_data_cannot_judge_is_preserved_also_after_a_resume(home, x, tm
     torch.testing.assert_close(checkpoint(tmp_path / "b", 3)["model"], last, rtol=0, atol=0)
 
 
+@pytest.mark.expensive
 def test_sky_and_metres_in_the_data_train_both(home, x, tmp_path):
     shutil.copytree(home / "data", tmp_path / "files")
     (tmp_path / "mine.py").write_text(SOURCE)
@@ -151,6 +154,7 @@ def test_the_preserved_scale_is_the_teachers_size_of_the_scene():
     torch.testing.assert_close(metric.grad, torch.tensor([-0.5, -0.5]))
 
 
+@pytest.mark.expensive
 def test_batches_above_clip_loss_are_named_early(home, tmp_path):
     more = ["clip_loss=0.001", "iters_per_epoch=7", "val.samples.folder=0"]
     output = fit(home / "data", tmp_path, *more)
@@ -159,6 +163,7 @@ def test_batches_above_clip_loss_are_named_early(home, tmp_path):
     assert output.count("produced no gradient") == 1
 
 
+@pytest.mark.expensive
 def test_plain_names_clip_loss_and_keeps_the_settings(home, tmp_path, monkeypatch, capsys):
     monkeypatch.setitem(plain.TINY, "clip_loss", 0.001)
     monkeypatch.setitem(plain.TINY, "workers", 0)
@@ -171,6 +176,7 @@ def test_plain_names_clip_loss_and_keeps_the_settings(home, tmp_path, monkeypatc
     assert load_model(tmp_path).inference_settings == STORED
 
 
+@pytest.mark.expensive
 def test_plain_leaves_out_hidden_folders(home, tmp_path):
     for name in ("one", ".copy", ".written/a.new/two"):
         shutil.copytree(home / "data/one", tmp_path / name)
@@ -178,6 +184,7 @@ def test_plain_leaves_out_hidden_folders(home, tmp_path):
     assert plain.Samples(tmp_path, (28, 42)).folders == [tmp_path / "one"]
 
 
+@pytest.mark.expensive
 def test_an_interrupted_first_conversion_keeps_its_frames(home, tmp_path, monkeypatch):
     source = shutil.copytree(home / "data/one", tmp_path / "one")
     (source / "scene.json").write_text('{"metric": false}')
@@ -198,6 +205,7 @@ def test_an_interrupted_first_conversion_keeps_its_frames(home, tmp_path, monkey
     assert len(reader.numbers(0)) == 3 and not reader.in_metres(0)
 
 
+@pytest.mark.expensive
 def test_a_damaged_held_out_capture_does_not_move_the_split(home, tmp_path, monkeypatch):
     monkeypatch.setattr(tools, "examine_each", lambda *_: [agreement.Finding("")])
     for name in "abc":
@@ -210,6 +218,7 @@ def test_a_damaged_held_out_capture_does_not_move_the_split(home, tmp_path, monk
     assert len(RGBDFolder(tmp_path / "out")) == 2
 
 
+@pytest.mark.expensive
 def test_the_check_judges_the_depth_of_a_lidar(tmp_path):
     def line(name, known, **form):
         frames = [(image, depth * known, pose) for image, depth, pose in walk(8)]

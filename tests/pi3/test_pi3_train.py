@@ -8,7 +8,6 @@ import signal
 import sys
 from functools import partial
 
-import cv2
 import golden
 import numpy as np
 import pytest
@@ -90,6 +89,7 @@ def straight(make, tmp_path_factory):
     return once(tmp_path_factory, "pi3_straight", lambda folder: run(*make(folder, *FOUR)))
 
 
+@pytest.mark.expensive
 def test_stopped_and_resumed_run_is_bit_identical(make, tmp_path, straight):
     """Stopped by SIGTERM; it goes on with another number of workers."""
     args = make(tmp_path, *FOUR)
@@ -108,6 +108,7 @@ runpy.run_path("pi3/train.py", run_name="__main__")
 slow = pytest.mark.slow
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     "parallel, ranks",
     [("fsdp", 2), pytest.param("fsdp", 4, marks=slow), pytest.param("ddp", 2, marks=slow)],
@@ -249,6 +250,7 @@ def test_three_stages_by_the_users_commands(make, tmp_path, monkeypatch, capsys)
     assert one["val/loss/points"] == two["val/loss/points"]  # what is frozen does not move
 
 
+@pytest.mark.expensive
 def test_validation_pictures_tensorboard_evaluation_and_inference(
     make, scenes, tmp_path, monkeypatch, capsys
 ):
@@ -293,6 +295,7 @@ def test_validation_pictures_tensorboard_evaluation_and_inference(
     assert len(list((tmp_path / "pictures").glob("*_map.png"))) == 2
 
 
+@pytest.mark.expensive
 def test_a_network_that_gives_no_number_ends_no_run(make, tmp_path, monkeypatch, capsys):
     """Here a step of this size broke it."""
     more = ["lr=1e30", "val.samples.tartanair=1", "max_steps=2", "validate_every=1", "workers=0"]
@@ -301,6 +304,7 @@ def test_a_network_that_gives_no_number_ends_no_run(make, tmp_path, monkeypatch,
     assert not list((tmp_path / "checkpoint").glob("best*.pt"))
 
 
+@pytest.mark.expensive
 def test_a_broken_image_is_replaced(make, scenes, tmp_path, monkeypatch, capsys):
     shutil.copytree(scenes, tmp_path / "data")
     frame = tmp_path / "data/scene001/scene001/Easy/P000/image_left/000001_left.png"
@@ -455,6 +459,7 @@ def test_evaluation_draws_and_resizes_as_the_official_protocol(sequences, monkey
     assert y / z == pytest.approx((-0.5 + 48 / 56 - 48) / 100, abs=1e-4)
 
 
+@pytest.mark.expensive
 def test_scores_are_those_of_what_inference_gives(scenes, tmp_path, monkeypatch):
     """In the same size: the depth that infer.py writes has the scores that eval.py tells."""
     folder = scenes / "scene000/scene000/Easy/P000"
@@ -530,6 +535,7 @@ def test_parts_of_a_long_input_are_joined(upper, lower):
     assert len(merged["camera_poses"]) == 9 and np.isfinite(merged["camera_poses"]).all()
 
 
+@pytest.mark.expensive
 def test_inference_options(sequences, tmp_path, monkeypatch, capsys):
     out = tmp_path / "out"
     folder = sequences / "a" / "color"
@@ -559,6 +565,7 @@ def test_inference_options(sequences, tmp_path, monkeypatch, capsys):
     assert np.load(out / "cameras.npz")["names"].tolist() == ["000", "003"]
 
 
+@pytest.mark.expensive
 def test_overfitted_network_knows_poses_and_points_and_not_the_order_of_its_views(scenes):
     """60 steps on one sample: poses and points come out; permuted views give permuted outputs."""
     reader = TartanAir(scenes)

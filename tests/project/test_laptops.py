@@ -47,6 +47,7 @@ print("can fork:", sys.modules["common.runtime.system"].CAN_FORK)
 """
 
 
+@pytest.mark.expensive
 def test_every_script_starts_without_what_only_posix_has():
     is_script = lambda path: re.search(r"^if __name__ == .__main__.:\n.*main", text_of(path), re.M)
     scripts = [path for path in SOURCES if is_script(path) and path.name != "__main__.py"]
@@ -90,6 +91,7 @@ def test_git_has_no_symbolic_link():
     assert [line for line in files.splitlines() if line.startswith("120000")] == []
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("workers", one_of([0, 3], 3))
 def test_threads_give_the_batches_of_processes(workers):
     def read(key, attempt):
@@ -106,6 +108,7 @@ def test_threads_give_the_batches_of_processes(workers):
         next(data.in_threads(data.Guarded(lambda *_: 1 / 0), plan, workers))
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", one_of(NAMES, "pi3"))
 def test_a_training_without_fork_has_the_same_losses(name, tmp_path, tmp_path_factory, monkeypatch):
     folder = tiny_data(tmp_path_factory, name)
@@ -202,6 +205,7 @@ def test_moge_scores_on_the_cpu_beside_a_device_that_is_not_cuda(tmp_path_factor
     assert rows[0]["depth_scale_invariant.rel"] == rows[1]["depth_scale_invariant.rel"] > 0
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     ("name", "script"),
     one_of(
@@ -221,6 +225,7 @@ def test_no_float64_on_the_device(name, script, tmp_path, tmp_path_factory):
     assert sorted(set(re.findall("float64 at .*", output))) == []
 
 
+@pytest.mark.expensive
 def test_the_cpu_can_be_chosen_beside_a_gpu(tmp_path):
     words = [*INFERENCE["lbm"].split(), "--checkpoint", "small", "--device", "cpu"]
     output = runs.run("-c", WITHOUT_FLOAT64, "lbm/infer.py", *words, "--out", tmp_path, gpu="h100")

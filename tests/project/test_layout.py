@@ -307,6 +307,7 @@ print("imported:", *sys.modules)
 """
 
 
+@pytest.mark.expensive
 def test_scripts_start_without_what_takes_seconds_to_import():
     """In a process of its own: that of other tests has imported all of it."""
     scripts = [f"{name}/{script}.py" for name in FOLDERS for script in ("train", "infer")]
@@ -394,6 +395,7 @@ assert [name for name in sys.modules if name.startswith("common")] == ["common",
 """
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", one_of(NAMES, "moge"))
 def test_a_folder_works_inside_another_project(name, tmp_path, tmp_path_factory):
     """Copied with `common` into a package of a project that has a `common` of its own: it is
@@ -436,6 +438,7 @@ assert common.runtime.errors.__name__ == "experiments.common.runtime.errors"
 """
 
 
+@pytest.mark.expensive
 def test_a_copied_folder_takes_every_kind_of_import(tmp_path):
     """However a module of the user's imports `common`, it gets the one beside the folder; and a
     compiled extension in the folder is found.

@@ -175,6 +175,7 @@ def python(tmp_path_factory) -> Path:
     return once(tmp_path_factory, "installed_wheel", install) / "env" / "bin" / "python"
 
 
+@pytest.mark.expensive
 def test_a_wheel_works_beside_other_packages(python, tmp_path):
     output = check(python, tmp_path / "place", ("lbm",), ("stereo",), code=PYTHON)
     assert "usage: python -m trainers3d.lbm.infer" in output
@@ -204,6 +205,7 @@ replay.folder_of("generated", Path("scenes"), log.Logger("."), "to try", "moge",
 """
 
 
+@pytest.mark.expensive
 def test_the_installed_package_fine_tunes_with_replay_and_a_reference(python, tmp_path):
     """It generates both with its own synth."""
     data = shutil.copytree(DATA / "moge", tmp_path / "data")

@@ -72,6 +72,7 @@ def assert_saved(trainer: Edited, output: str) -> None:
 # ------------------------------------------------------------------------------ one process
 
 
+@pytest.mark.expensive
 @each("pi3", repeated=())
 def test_it_saves_and_ends_with_130(trainer, tmp_path_factory):
     trainer.disturb(1, "send(signal.SIGINT, to_each=True)")
@@ -81,6 +82,7 @@ def test_it_saves_and_ends_with_130(trainer, tmp_path_factory):
     assert_resumes(trainer, tmp_path_factory)
 
 
+@pytest.mark.expensive
 @only("pi3")
 @pytest.mark.parametrize(
     ("sent", "code"),
@@ -96,6 +98,7 @@ def test_the_workers_of_an_own_loader_outlive_the_signal(trainer, sent, code, tm
     assert_resumes(trainer, tmp_path_factory)
 
 
+@pytest.mark.expensive
 @only("pi3")
 def test_a_caller_of_main_gets_keyboard_interrupt(trainer):
     trainer.disturb(1, "send(signal.SIGINT)")
@@ -103,6 +106,7 @@ def test_a_caller_of_main_gets_keyboard_interrupt(trainer):
     assert_saved(trainer, trainer.run("run", disturbed=True, code=7))
 
 
+@pytest.mark.expensive
 @only("pi3")
 def test_in_the_last_step_it_still_stops_a_chain_of_commands(trainer):
     trainer.disturb(1, "send(signal.SIGINT)")
@@ -110,6 +114,7 @@ def test_in_the_last_step_it_still_stops_a_chain_of_commands(trainer):
     assert trainer.saved("run") == [2]
 
 
+@pytest.mark.expensive
 @only("pi3")
 @pytest.mark.parametrize(
     "line", one_of(["sets = _open", "validation.start(", "step += 1"], "validation.start(")
@@ -151,6 +156,7 @@ def test_pressed_again_during_a_slow_write_it_ends_at_once(trainer, tmp_path_fac
     assert_resumes(trainer, tmp_path_factory)
 
 
+@pytest.mark.expensive
 @only("pi3")
 def test_a_press_that_a_wrapper_repeats_still_saves(trainer):
     """The handler's clock stands still, so that the test does not depend on the machine's load."""
@@ -196,6 +202,7 @@ def test_inference_stops_a_shell_script_too():
 # ------------------------------------------------------------------------------ torchrun
 
 
+@pytest.mark.expensive
 @only("pi3")
 @pytest.mark.parametrize("receiver", one_of(["torchrun", "one rank", "all"], "torchrun"))
 def test_under_torchrun(trainer, receiver, tmp_path_factory):
@@ -234,6 +241,7 @@ def interrupt_plain(name: str, steps: int, tmp_path, tmp_path_factory) -> str:
     return output.splitlines()[-1]
 
 
+@pytest.mark.expensive
 @each("moge")
 def test_plain_names_the_last_saved_step(name, tmp_path, tmp_path_factory):
     assert re.search(r"step 1\b.*resume", interrupt_plain(name, 1, tmp_path, tmp_path_factory))

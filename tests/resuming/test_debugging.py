@@ -71,6 +71,7 @@ def typing(*commands: str) -> str:
 # ------------------------------------------------------------------------------ pauses
 
 
+@pytest.mark.expensive
 @only("pi3")
 def test_time_at_the_prompt_of_pdb_does_not_count(trainer):
     trainer.define(CLOCK)
@@ -79,6 +80,7 @@ def test_time_at_the_prompt_of_pdb_does_not_count(trainer):
     assert trainer.saved("run") == [2]
 
 
+@pytest.mark.expensive
 @only("pi3")
 def test_a_hang_after_the_prompt_counts(trainer):
     trainer.define(CLOCK)
@@ -103,6 +105,7 @@ def test_a_pause_longer_than_the_timeout_on_the_real_clock(trainer, pause):
     assert trainer.saved("run") == [STEPS]
 
 
+@pytest.mark.expensive
 @only("pi3")
 def test_quitting_the_debugger_in_the_data_set_quits(copy):
     plant(copy.project / "pi3" / "augment.py", "crop_image", typing("q"))
@@ -113,6 +116,7 @@ def test_quitting_the_debugger_in_the_data_set_quits(copy):
 # ------------------------------------------------------------------------------ bugs
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     ("name", "workers", "has_traceback"),
     [
@@ -131,6 +135,7 @@ def test_a_bug_in_the_augmentation(copy, workers, has_traceback):
     assert_named(output, "augment.py", line, has_traceback)
 
 
+@pytest.mark.expensive
 @only("pi3")
 @pytest.mark.parametrize("workers", one_of([0, 1], 1))
 def test_a_typing_error_that_only_some_samples_reach_ends_the_run(copy, workers):
@@ -143,6 +148,7 @@ def test_a_typing_error_that_only_some_samples_reach_ends_the_run(copy, workers)
     assert copy.saved("run") and "bad sample" not in output
 
 
+@pytest.mark.expensive
 @each("pi3", repeated=("lbm",))
 @pytest.mark.parametrize("has_traceback", one_of([False, True], True))
 def test_a_bug_in_drawing(copy, has_traceback):
@@ -154,6 +160,7 @@ def test_a_bug_in_drawing(copy, has_traceback):
     assert copy.saved("run") == [2]
 
 
+@pytest.mark.expensive
 @only("moge")
 @pytest.mark.parametrize("has_traceback", one_of([False, True], False))
 def test_a_bug_in_a_sample_of_the_validation(copy, has_traceback):
@@ -164,6 +171,7 @@ def test_a_bug_in_a_sample_of_the_validation(copy, has_traceback):
     assert_named(process.output(), "augment.py", line, has_traceback)
 
 
+@pytest.mark.expensive
 @only("moge")
 @pytest.mark.parametrize("has_traceback", one_of([False, True], False))
 def test_a_bug_in_inference(copy, has_traceback, tmp_path_factory):

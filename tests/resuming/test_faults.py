@@ -125,6 +125,7 @@ def same_end(lab: Lab, workspace, straight) -> None:
     assert mine == whole
 
 
+@pytest.mark.expensive
 @each("pi3")
 def test_an_error_does_not_cost_the_checkpoint_that_is_being_written(name, lab):
     fault = {"step": 2, "file": str(lab.folder / "held")}
@@ -133,6 +134,7 @@ def test_an_error_does_not_cost_the_checkpoint_that_is_being_written(name, lab):
     assert lab.newest("run") == 2
 
 
+@pytest.mark.expensive
 @each("pi3")
 def test_stop_signals_and_resumes_leave_no_trace(name, lab, straight):
     """SIGUSR1 to rank 1 in the first batch; SIGTERM twice to rank 0 in the last validation; other
@@ -175,6 +177,7 @@ def test_one_process_goes_on_where_it_was(name, lab):
     assert len(logged(lab.folder / "run")[2]) >= 6
 
 
+@pytest.mark.expensive
 @each("pi3")
 @pytest.mark.parametrize("whom", ["launcher", "gone", pytest.param("all", marks=pytest.mark.slow)])
 def test_stop_signal_to_the_launcher_or_all(name, lab, straight, whom):
@@ -208,6 +211,7 @@ def test_stop_signal_to_the_launcher_or_all(name, lab, straight, whom):
         same_end(lab, "run", straight)
 
 
+@pytest.mark.expensive
 @each("pi3")
 def test_a_rank_without_data_has_all_save_first(name, lab, straight):
     faults = {"unreadable": {"step": 0, "rank": 1}, "patience": 0}
@@ -218,6 +222,7 @@ def test_a_rank_without_data_has_all_save_first(name, lab, straight):
     assert difference(mine, whole) == []
 
 
+@pytest.mark.expensive
 @each("pi3")
 def test_a_validation_waits_for_its_data(name, lab, straight):
     data = shutil.copytree(lab.data, lab.folder / "data")
@@ -229,6 +234,7 @@ def test_a_validation_waits_for_its_data(name, lab, straight):
     assert logged(lab.folder / "run") == logged(straight)
 
 
+@pytest.mark.expensive
 @each("pi3")
 def test_bad_steps_are_skipped_on_all_ranks_together(name, lab, straight):
     """On rank 1 alone: the gradient overflows at update 2, the loss is not a number at update 3,
@@ -273,12 +279,14 @@ def test_bad_steps_are_skipped_on_all_ranks_together(name, lab, straight):
     assert lab.newest("run") == 6
 
 
+@pytest.mark.expensive
 @each("pi3")
 def test_drifting_ranks_are_found_and_nothing_is_saved(name, lab):
     output = lab.run("run", faults={"drift": {"step": 2, "rank": 1}}, code=None)
     assert "the ranks' parameters differ" in output and lab.newest("run") == 2
 
 
+@pytest.mark.expensive
 @each("pi3")
 def test_dead_rank_is_restarted_by_torchrun(name, lab, straight):
     death = {"step": 3, "rank": 1, "once": str(lab.folder / "died")}
@@ -298,6 +306,7 @@ def test_hanging_rank_ends_the_run_by_name(name, lab):
     assert time.monotonic() - start < 120 and lab.newest("run") == 2
 
 
+@pytest.mark.expensive
 @each("lbm")
 def test_a_briefly_full_disk_leaves_no_trace(name, lab, straight):
     """During a save, images and the first validation. The run's output goes to that disk, too."""
@@ -310,6 +319,7 @@ def test_a_briefly_full_disk_leaves_no_trace(name, lab, straight):
     assert difference(best[0]["model"], best[1]["model"]) == []
 
 
+@pytest.mark.expensive
 @each("pi3")
 def test_full_disk_while_saving(name, lab):
     """A save that fails is told and made up for by the next; where the last one fails, the run's
@@ -322,6 +332,7 @@ def test_full_disk_while_saving(name, lab):
     assert not list((lab.folder / "run" / "checkpoint").glob("*.tmp"))
 
 
+@pytest.mark.expensive
 @each("pi3")
 @pytest.mark.parametrize("count", [1, *(pytest.param(n, marks=pytest.mark.slow) for n in (3, 7))])
 def test_small_data_sets_give_all_ranks_the_same_steps(name, lab, count):
@@ -331,6 +342,7 @@ def test_small_data_sets_give_all_ranks_the_same_steps(name, lab, count):
     assert "bad sample" not in output
 
 
+@pytest.mark.expensive
 @each("pi3")
 def test_world_size_may_change(name, lab, straight):
     """One rank goes on with what two have begun: the same samples in each step, and losses within
@@ -358,6 +370,7 @@ def test_killed_loader_worker(name, lab, straight):
     same_end(lab, "run", straight)
 
 
+@pytest.mark.expensive
 @each("pi3")
 def test_changed_config_is_told_honoured_or_refused(name, lab, straight):
     shutil.copytree(straight, lab.folder / "run")
@@ -377,6 +390,7 @@ def test_changed_config_is_told_honoured_or_refused(name, lab, straight):
     assert re.search(r"error: .*(do not match|not trained now)", output), output[-3000:]
 
 
+@pytest.mark.expensive
 @each("pi3", names=tuple(name for name in NAMES if SYSTEMS[name].init))
 def test_partial_weights_for_a_start_are_refused_by_name(name, lab, straight):
     state = torch.load(straight / "checkpoint" / f"{STEPS:08d}.pt", weights_only=True)
@@ -392,6 +406,7 @@ def test_partial_weights_for_a_start_are_refused_by_name(name, lab, straight):
     assert "Traceback" not in output
 
 
+@pytest.mark.expensive
 @each("pi3")
 def test_broken_samples_are_replaced_counted_and_limited(name, lab):
     """Cut short, empty, missing, and of another size; then none that can be read."""

@@ -117,6 +117,7 @@ def reads_until_the_end(rng, share: float, samples: int) -> float:
     return np.inf
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("ranks", [1, 8, 64])
 @pytest.mark.parametrize("size", [1, pytest.param(10, marks=pytest.mark.slow)])
 def test_max_bad_fraction_holds_on_any_number_of_ranks(ranks, size, monkeypatch):
@@ -255,6 +256,7 @@ print("still running", flush=True)
 # ------------------------------------------------------------------------------ all together
 
 
+@pytest.mark.expensive
 def test_the_first_step_of_a_start_sums_like_later_ones_on_three_ranks(tmp_path):
     code = """
 import torch

@@ -28,6 +28,7 @@ def hparams(workspace) -> list[dict]:
     return found
 
 
+@pytest.mark.expensive
 def test_a_sweep_cannot_relabel_a_finished_run(tmp_path, tmp_path_factory):
     data = tiny_data(tmp_path_factory, "moge")
     words = SYSTEMS["moge"].words(data, tmp_path, {"max_steps": 1, "workers": 0, RATE: 1e-4})

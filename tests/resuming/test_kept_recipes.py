@@ -34,6 +34,7 @@ def test_an_edit_applies_where_only_another_section_has_changed(tmp_path):
         assert config.parse(words, "", tmp_path / "default.yaml").lr == rate
 
 
+@pytest.mark.expensive
 def test_a_command_that_starts_over_gets_todays_recipe(tmp_path, tmp_path_factory):
     data = tiny_data(tmp_path_factory, "moge")
     words = "moge/train.py --config moge/configs/own.yaml init=small checkpoint=none val=null"

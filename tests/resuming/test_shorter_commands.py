@@ -18,6 +18,8 @@ from common import config
 from stereo import train as stereo_train
 from stereo.command_line import warn_of_unused_iterations
 
+pytestmark = pytest.mark.expensive
+
 SHORT = "workers=0 log_every=1 batch_size=1 accumulation=1 data.check=false data.replay=0"
 SIZES = {
     "lbm": "model.input_size=[64,64]",

@@ -196,6 +196,7 @@ def test_samples_match_and_are_functions_of_seed_and_position(pairs):
         assert not np.array_equal(a["left_image"], c["left_image"])
 
 
+@pytest.mark.expensive
 def test_sets_have_their_shares_and_a_set_alone_its_epochs(pairs):
     entries = [
         {"path": str(pairs / "train"), "name": "a", "weight": 3},
@@ -391,6 +392,7 @@ def test_a_code_that_images_do_not_tell_must_be_set(tmp_path):
     assert list_pairs(tmp_path, codec="div:3")[0].codec == "div:3"
 
 
+@pytest.mark.expensive
 def test_each_pair_of_a_folder_may_have_a_code_of_its_own(scene, tmp_path):
     for codec in ("div:2", "div:4"):
         folder = tmp_path / codec.replace(":", "")
@@ -495,6 +497,7 @@ def test_images_without_a_partner_are_faults(good, capsys):
     assert "WARNING" not in str(source)
 
 
+@pytest.mark.expensive
 def test_convert_recode_and_check(tmp_path, capsys):
     left, right, d = tools.textured_pair(np.random.default_rng(0))
     for scene in ("broken", "whole"):
@@ -593,6 +596,7 @@ def test_labels_beyond_the_limit_name_its_option(good):
         dataset.sample(source, source.pairs[1], (64, 64), np.random.default_rng(0))
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("what", one_of(FAULTS, "truncated", "no truth"))
 def test_a_bad_pair_is_named_replaced_and_counted(good, what):
     name, content, message = FAULTS[what]

@@ -199,6 +199,7 @@ def warnings_in(said: str) -> list[str]:
 # ------------------------------------------------------------------------------ all files
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     ("format", "options", "scene"),
     [
@@ -259,6 +260,7 @@ def test_every_file_is_the_truth(format, options, scene, infer, network, tmp_pat
     assert (in_front > 2).sum() > 300 and not labels[(in_front > 2) & in_right].any()
 
 
+@pytest.mark.expensive
 def test_a_calibration_for_another_size_and_a_given_baseline(infer, tmp_path):
     K = street.intrinsics(2 * WIDTH, 2 * ROWS)
     camera = {"fx": K[0, 0], "cx": K[0, 2], "cy": K[1, 2], "baseline": 0.1}
@@ -267,6 +269,7 @@ def test_a_calibration_for_another_size_and_a_given_baseline(infer, tmp_path):
     np.testing.assert_allclose(points, VIEW.points[pixels], atol=1e-3)
 
 
+@pytest.mark.expensive
 def test_denoising_keeps_the_dense_surfaces(infer, tmp_path):
     infer("--denoise_cloud", "--denoise_nb_points", 8, "--denoise_radius", 0.03)
     points, _, pixels = read_cloud(tmp_path / "out")
@@ -274,6 +277,7 @@ def test_denoising_keeps_the_dense_surfaces(infer, tmp_path):
     assert set(VIEW.ids[pixels]) == {street.CRATE}  # only its pixels are a centimetre apart
 
 
+@pytest.mark.expensive
 def test_refinement_stays_near_the_truth_on_textured_surfaces(infer, tmp_path):
     infer("--refine")
     error = np.abs(read_map(tmp_path / "out") - STREET.disparity())[~VIEW.sky]
@@ -283,6 +287,7 @@ def test_refinement_stays_near_the_truth_on_textured_surfaces(infer, tmp_path):
 # ------------------------------------------------------------------------------ other scales
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("scale", [0.25, 0.5, 0.9])
 def test_scaling_puts_no_points_between_surfaces(scale, infer, network, tmp_path):
     infer("--scale", scale, "--labels", tmp_path / "labels", "--z_far", 100)
@@ -305,17 +310,20 @@ def test_scaling_puts_no_points_between_surfaces(scale, infer, network, tmp_path
 NEAR = Street(near=100)
 
 
+@pytest.mark.expensive
 def test_the_automatic_scale_reaches_a_small_near_object(infer, tmp_path):
     infer(scene=NEAR)
     error = np.abs(read_map(tmp_path / "out") - NEAR.disparity())
     assert np.median(error[NEAR.board]) < 0.01 and np.median(error) < 0.1
 
 
+@pytest.mark.expensive
 def test_a_given_scale_that_misses_a_near_object_is_warned_of(infer):
     (warning,) = warnings_in(infer("--scale", 1, scene=NEAR))
     assert float(warning.rpartition("--scale ")[2]) * NEAR.near < RANGE
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("tile", [20, 30, 45])
 def test_a_repeating_facade_runs_at_full_size_without_a_warning(tile, infer, network, tmp_path):
     said = infer("--get_pc", 0, scene=Facade(tile))
@@ -348,6 +356,7 @@ def test_an_onnx_file_is_warned_of_if_its_range_is_short(max_disp, is_short, inf
 # ------------------------------------------------------------------------------ the sky
 
 
+@pytest.mark.expensive
 def test_the_preview_shows_the_sky_as_far_and_not_as_unknown(infer, tmp_path):
     infer()
     sky = read_preview(tmp_path / "out")[street.inner(VIEW.sky, 3)]
@@ -355,6 +364,7 @@ def test_the_preview_shows_the_sky_as_far_and_not_as_unknown(infer, tmp_path):
     assert np.percentile(np.abs(sky - farthest).max(-1), 99) < 15
 
 
+@pytest.mark.expensive
 def test_the_labels_keep_the_sky(infer, tmp_path):
     infer("--labels", tmp_path / "labels")
     in_both = street.inner(VIEW.sky & STREET.view(is_right=True).sky)
@@ -384,6 +394,7 @@ def evaluate(tmp_path, network):
     return run
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     ("options", "scene"),
     [((), STREET), (("--hiera",), STREET), (("--x_offset", 12), Street(doffs=8))],
@@ -403,6 +414,7 @@ def test_half_the_size_costs_only_the_pixels_that_change_sides(evaluate):
     assert evaluate("--scale", 0.5)["bp2"] < 1.05 * 100 * np.mean(errors > 2)
 
 
+@pytest.mark.expensive
 def test_eval_reaches_a_small_near_object_too(evaluate):
     share = NEAR.disparity()[NEAR.board].size / (~VIEW.sky).sum()
     assert evaluate(scene=NEAR)["bp5"] < 100 * share / 2

@@ -176,6 +176,7 @@ def test_unusual_calibrations_are_told_and_confirmed(tmp_path):
 # ------------------------------------------------------------------------------ truth
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("mark", [0, -1, 999, 9999, np.nan, np.inf])
 def test_marks_for_no_disparity_are_no_disparities(scene, mark, tmp_path):
     """A laser's truth: three of four pixels have none."""
@@ -190,6 +191,7 @@ def test_marks_for_no_disparity_are_no_disparities(scene, mark, tmp_path):
     assert found.share > 0.8 and not found.fault
 
 
+@pytest.mark.expensive
 def test_truth_in_tiff_files(scene, tmp_path):
     for name, image in zip(("left/rgb/0", "right/rgb/0"), scene, strict=False):
         write_image(tmp_path / f"{name}.TIF", image)
@@ -200,6 +202,7 @@ def test_truth_in_tiff_files(scene, tmp_path):
     assert np.array_equal(read_views(pair)[1], scene[1])
 
 
+@pytest.mark.expensive
 def test_disparities_of_both_signs_need_an_offset(scene, tmp_path):
     """Cameras that look at a point in the middle of the scene."""
     left, right, truth = scene
@@ -283,6 +286,7 @@ def test_data_sets_are_not_written_over(three):
 # ------------------------------------------------------------------------------ pairs
 
 
+@pytest.mark.expensive
 def test_pairs_that_are_not_rectified_are_told(scene, tmp_path, capsys):
     left, right, truth = scene
     assert agreement.find_points(left, right).rows < 0.5
@@ -301,6 +305,7 @@ def test_pairs_that_are_not_rectified_are_told(scene, tmp_path, capsys):
     assert header.startswith("pair,method,") and len(row.split(",")) == len(header.split(","))
 
 
+@pytest.mark.expensive
 def test_pairs_that_do_not_fit_into_the_memory_run_smaller(monkeypatch):
     model = FoundationStereo(vit_size=None, max_disp=64)
     whole = eval.memory_of(model, (3000, 4000))
@@ -313,6 +318,7 @@ def test_pairs_that_do_not_fit_into_the_memory_run_smaller(monkeypatch):
         eval.fitting_scale(model, (3000, 4000), scale=1.0)
 
 
+@pytest.mark.expensive
 def test_pairs_beyond_the_range_of_the_network_run_smaller():
     model = FoundationStereo(vit_size=None, max_disp=64)
     rng = np.random.default_rng(0)
@@ -345,6 +351,7 @@ def test_hidden_folders_are_no_data(tmp_path):
     assert [pair.left for pair in list_pairs(root)] == [str(wanted)]
 
 
+@pytest.mark.expensive
 def test_files_that_need_different_codecs_are_told(scene, tmp_path):
     left, right, truth = scene
     for name, factor in (("a", 256), ("b", 64)):
@@ -355,6 +362,7 @@ def test_files_that_need_different_codecs_are_told(scene, tmp_path):
     assert "no codec fits all files" in warnings[-1]
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("stored", [1, 4])
 def test_the_check_judges_what_read_truth_returns(stored, scene, tmp_path, monkeypatch):
     """A user's own `read_truth` divides by 4, which is right for one of the two files."""
@@ -393,6 +401,7 @@ def test_an_interrupted_first_convert_keeps_its_pairs(tmp_path, monkeypatch, cap
     assert len(list((tmp_path / "out/left/rgb").iterdir())) == 5
 
 
+@pytest.mark.expensive
 def test_a_damaged_held_out_pair_moves_no_other_into_its_place(tmp_path):
     pairs = five_pairs(tmp_path / "in")
     tools.convert(pairs, tmp_path / "out", val=2)

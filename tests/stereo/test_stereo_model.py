@@ -45,6 +45,7 @@ def sequence_loss(out: dict, shift=4.0) -> torch.Tensor:
 # ------------------------------------------------------------------------------ the whole network
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("options", [{}, {"n_gru_layers": 3}, {"vit_size": "vits"}])
 def test_every_layer_is_called(options):
     """So that hooks, LoRA and quantised layers take effect."""
@@ -67,6 +68,7 @@ def test_every_layer_is_called(options):
     assert idle == ([holder] if "vit_size" in options else [])
 
 
+@pytest.mark.expensive
 def test_checkpointing_keeps_less_and_changes_nothing():
     results = []
     for checkpointing in (False, True):
@@ -119,6 +121,7 @@ def test_compiled_training_changes_nothing(backend):
     assert norms[1] == pytest.approx(norms[0], rel=1e-3)
 
 
+@pytest.mark.expensive
 def test_outputs_in_training_and_in_evaluation():
     model = tiny().train()
     left, right = images(height=64)
@@ -145,6 +148,7 @@ def test_networks_that_cannot_be_are_refused():
             tiny(**{name: value})
 
 
+@pytest.mark.expensive
 def test_images_that_do_not_fit_are_refused():
     left, right = images()
     for pair in ((left[..., :60], right[..., :60]), (left, right[..., :32])):
@@ -154,6 +158,7 @@ def test_images_that_do_not_fit_are_refused():
         tiny(corr_levels=4)(left, right)
 
 
+@pytest.mark.expensive
 def test_frozen_batch_norms_train_their_scale_but_not_their_statistics():
     model = tiny(bn_frozen=True).train()
     before = {name: value.clone() for name, value in model.named_buffers()}
@@ -163,6 +168,7 @@ def test_frozen_batch_norms_train_their_scale_but_not_their_statistics():
     assert model.cost_agg.atts["4"].sa[0].dropout.training
 
 
+@pytest.mark.expensive
 def test_autocast_keeps_disparities_in_float32():
     model = tiny().train()
     with torch.autocast("cpu", torch.bfloat16):
@@ -172,6 +178,7 @@ def test_autocast_keeps_disparities_in_float32():
     assert all(p.grad.isfinite().all() for p in model.parameters() if p.requires_grad)
 
 
+@pytest.mark.expensive
 def test_a_few_steps_bring_the_loss_down():
     model = tiny().train()
     trained = [p for p in model.parameters() if p.requires_grad]
@@ -192,6 +199,7 @@ def test_a_network_of_less_than_two_million_parameters():
     assert sum(p.numel() for p in model.parameters() if p.requires_grad) < 2e6
 
 
+@pytest.mark.expensive
 def test_images_of_any_size():
     model = tiny().eval()
     left, right = images(batch=1, height=70, width=101)

@@ -159,6 +159,7 @@ def crops(path, count, size=(64, 64), **options) -> list[dict]:
     return [dataset.read(position) for position in range(count)]
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("options", [{}, {"sparse": True}, {"x_offset": 3}, {"exclude": ["2"]}])
 def test_a_class_gives_the_samples_of_files_with_or_without_further_keys(options, file, folder):
     options = options | {"image_augmentation": AUGMENTATIONS}
@@ -264,6 +265,7 @@ def test_a_mixture_with_replay_and_validation_keeps_further_keys(
     assert drawn and len(np.unique(read_image(drawn[0]).reshape(-1, 3), axis=0)) == 2
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("part", ["batch", "out"])
 def test_a_key_that_a_loss_lacks_is_named(part, file, tmp_path, monkeypatch):
     function = lambda out, truth, mask: (out["batch"] if part == "batch" else out)["boxes"]
@@ -367,6 +369,7 @@ def test_a_million_items_are_not_read(file):
     assert dataset[999_999]["left_image"].shape == (3, 64, 64)
 
 
+@pytest.mark.expensive
 def test_weights_never_import_the_class(file, folder, tmp_path):
     source = tmp_path / "gone.py"
     shutil.copy(file, source)

@@ -1,6 +1,7 @@
 """What was written for, or saved by, earlier versions of stereo/."""
 
 import numpy as np
+import pytest
 import torch
 from runs import run
 
@@ -51,6 +52,7 @@ def test_configs_keep_their_meaning(tmp_path):
     assert paper == config.parse((), "", train.DEFAULTS, train.FREE)
 
 
+@pytest.mark.expensive
 def test_weights_keep_the_arguments_of_their_network(tmp_path):
     small = {"vit_size": None, "volume_dim": 8, "cnn_dims": (16, 24, 32, 40), "max_disp": 64}
     small |= {"cnn_depths": (1, 1, 1, 1), "hidden_dims": (16, 16, 16)}
@@ -62,6 +64,7 @@ def test_weights_keep_the_arguments_of_their_network(tmp_path):
     assert loaded.max_disp == 64 and loaded.cost_agg.atts["4"].sa[0].self_attn.over_heads
 
 
+@pytest.mark.expensive
 def test_tools_run_under_their_old_names(tmp_path):
     assert "2 pairs" in run("stereo/textures.py", tmp_path / "set", "--pairs", "2")
     words = ("--format", "folder", "--check", tmp_path / "set", "--out", tmp_path / "sheet.png")

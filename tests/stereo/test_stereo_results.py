@@ -39,6 +39,7 @@ def test_converted_weights_have_what_the_official_code_reads(tmp_path):
     assert "belongs to another network" in convert("small", target, code=2)
 
 
+@pytest.mark.expensive
 def test_a_network_that_the_official_code_lacks_is_named(tmp_path):
     for _ in range(2):
         assert "cannot load these weights" in convert("small", tmp_path / "model.pth")
@@ -69,6 +70,7 @@ def test_what_the_official_code_does_otherwise_is_told(config, inference, told, 
     assert all(words in line for words, line in zip(told, lines, strict=True))
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", ["model.safetensors", "model.pt"])
 def test_converted_weights_follow_the_suffix_and_keep_their_settings(name, tmp_path):
     convert("base", tmp_path / name)
@@ -80,6 +82,7 @@ def test_converted_weights_follow_the_suffix_and_keep_their_settings(name, tmp_p
         assert all(torch.equal(value, base[key]) for key, value in model.state_dict().items())
 
 
+@pytest.mark.expensive
 def test_points_beyond_z_far_are_counted(tmp_path):
     (tmp_path / "K.txt").write_text("720 0 180 0 720 120 0 0 1\n0.54\n")
     words = [*PAIR.split(), "--out", tmp_path, "--intrinsics", tmp_path / "K.txt"]
@@ -91,6 +94,7 @@ def test_points_beyond_z_far_are_counted(tmp_path):
     assert f"left.ply: {(depth > 0).sum()} points" in output and "--z_far" not in output
 
 
+@pytest.mark.expensive
 def test_options_of_the_cloud_need_a_calibration(tmp_path):
     output = script(*PAIR.split(), "--out", tmp_path, "--get_pc", 1, "--z_far=20")
     assert output.count("no effect: depth and the point cloud need --intrinsics") == 2

@@ -145,6 +145,7 @@ def test_argoverse_pairs_what_was_taken_at_one_time():
     assert [pair.right[-13:] for pair in pairs] == ["100004000.jpg", "299996000.jpg"]
 
 
+@pytest.mark.expensive
 def test_driving_stereo_of_full_size_is_matched(tmp_path):
     """Programs disagree about its factor."""
     left, right, d = textured_pair(np.random.default_rng(0))

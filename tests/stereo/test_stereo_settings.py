@@ -14,6 +14,8 @@ from stereo.formats.codes import read_disparity
 from stereo.tools.data import textured_pair, write_pair
 from stereo.weights import load_model
 
+pytestmark = pytest.mark.expensive
+
 TRAIN = """stereo/train.py --config stereo/configs/own.yaml batch_size=1 data.image_sizes=[[64,64]]
     train_iters=1 data.replay=0 data.check=false val.keep=off workers=0 amp=off ema=false
     checkpointing=false"""

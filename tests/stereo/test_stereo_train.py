@@ -82,6 +82,7 @@ def test_a_stopped_and_resumed_run_is_bit_identical(tiny, tmp_path, straight):
     assert "resumed at step 4" in output and max(metrics(tmp_path / "resumed")) == 5
 
 
+@pytest.mark.expensive
 def test_the_users_command(pairs, tmp_path):
     """Their flags and their configuration, on two ranks, and what the run leaves behind."""
     theirs = f"""--config stereo/configs/stereo_v1.json --workspace {tmp_path}/v1
@@ -126,6 +127,7 @@ def test_the_users_switch_and_their_learning_rates():
     assert factors == pytest.approx([1e-3, 1, 1, 0.1])
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("option", one_of(["checkpoint", "init"], "init"))
 def test_weights_of_no_run_start_one(option, tmp_path, straight):
     """Once it has begun, a run does without them: their file may be gone."""
@@ -240,6 +242,7 @@ def test_corrupt_images_are_replaced_and_counted(pairs, tiny, tmp_path):
 # ------------------------------------------------------------------------------ weights
 
 
+@pytest.mark.expensive
 @pytest.mark.filterwarnings("ignore:for .*copying from a non-meta parameter")
 def test_published_files_load_by_name(tmp_path):
     """As released: {"model": ...}, and a cfg.yaml beside it, which does not name the ViT's size."""
@@ -261,6 +264,7 @@ def test_published_files_load_by_name(tmp_path):
         load_model(path, "meta")
 
 
+@pytest.mark.expensive
 def test_weights_of_the_edgenext_alone(tmp_path):
     model = FoundationStereo(vit_size=None, cnn_dims=(16, 24, 32, 40), cnn_depths=(1, 1, 1, 1))
     weights = {"head.fc.weight": torch.zeros(2)}
@@ -278,6 +282,7 @@ def test_weights_of_the_edgenext_alone(tmp_path):
 # ------------------------------------------------------------------------------ eval, infer
 
 
+@pytest.mark.expensive
 def test_evaluation_goes_on_without_a_bad_pair(pairs, tmp_path, capsys):
     shutil.copytree(pairs / "train", tmp_path / "set")
     (tmp_path / "set/right/rgb/0002.jpg").write_bytes(b"")
@@ -297,6 +302,7 @@ def test_evaluation_goes_on_without_a_bad_pair(pairs, tmp_path, capsys):
         assert call(eval.main, "--data", tmp_path / "set", *wrong.split()) == 2
 
 
+@pytest.mark.expensive
 def test_evaluation_by_the_rules_of_a_set(pairs, straight, tmp_path, capsys):
     for number, pair in enumerate(list_pairs(pairs / "val")):
         folder = tmp_path / str(number)
@@ -311,6 +317,7 @@ def test_evaluation_by_the_rules_of_a_set(pairs, straight, tmp_path, capsys):
     assert "all pixels for 1 pair without an occlusion mask" in output
 
 
+@pytest.mark.expensive
 def test_the_score_is_that_of_the_result(straight, tmp_path):
     """Also of a pair whose disparities exceed the range of the network."""
     texture, _, _ = textured_pair(np.random.default_rng(0), (96, 306))
@@ -330,6 +337,7 @@ def test_the_score_is_that_of_the_result(straight, tmp_path):
     assert np.abs(plain - found).mean() > 1  # at the whole size
 
 
+@pytest.mark.expensive
 def test_inference_of_one_pair_and_of_shared_folders(
     pairs, straight, tmp_path, monkeypatch, capsys
 ):
@@ -362,6 +370,7 @@ def test_inference_of_one_pair_and_of_shared_folders(
     assert names == [".written", "0001.pfm", "0001_disparity.jpg"]
 
 
+@pytest.mark.expensive
 def test_inference_refuses_what_it_cannot_use(pairs, straight, tmp_path):
     left = pairs / "val/left/rgb/0000.jpg"
     small = tmp_path / "small.png"
@@ -376,6 +385,7 @@ def test_inference_refuses_what_it_cannot_use(pairs, straight, tmp_path):
     assert output.strip().splitlines()[-1] == "error: nowhere.png: no such image or folder"
 
 
+@pytest.mark.expensive
 def test_exchanged_views_and_converging_cameras_are_noticed(pairs, straight, tmp_path, capsys):
     (pair, *_) = list_pairs(pairs / "train")
     texture, _, _ = textured_pair(np.random.default_rng(0), (96, 200))
@@ -422,6 +432,7 @@ def test_points_of_a_plane():
     assert np.array_equal(unproject(disparity, centred), points)
 
 
+@pytest.mark.expensive
 def test_images_of_any_size_and_scale(straight):
     model = load_model(straight)
     left, right = np.random.default_rng(0).integers(0, 256, (2, 45, 71, 3), dtype=np.uint8)

@@ -125,6 +125,7 @@ def test_first_hits_agree_with_a_search_through_all_triangles():
     assert hit.sum() > 300 and (which[hit] == t.argmin(1)[hit]).all()
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("make", one_of(PLACES, room))
 def test_a_place_is_plain_data_with_a_view(make):
     setting, again = (make(np.random.default_rng(3)) for _ in range(2))
@@ -149,6 +150,7 @@ def test_a_place_is_plain_data_with_a_view(make):
     assert ((normal * local).sum(1) <= 1e-5).all()
 
 
+@pytest.mark.expensive
 def test_every_kind_of_room_can_be_furnished():
     """No piece of furniture or small thing fails, whatever the dice say."""
     rng = np.random.default_rng(0)
@@ -164,6 +166,7 @@ def test_every_kind_of_room_can_be_furnished():
 # ------------------------------------------------------------------------------ layouts
 
 
+@pytest.mark.expensive
 def test_tracks_lie_on_the_surfaces_that_the_frames_show(painter):
     clip = Rooms().clip(2, 0, SIZE, 4, 200)
     coords, hidden, depth = clip["coords"], clip["occluded"], clip["track_depth"]
@@ -192,6 +195,7 @@ def test_pairs_agree_where_both_cameras_see(painter):
     assert np.median(np.abs(back - pair["disparity_left"][y, x])) < 0.2
 
 
+@pytest.mark.expensive
 def test_a_sequence_keeps_its_first_view_in_sight(painter):
     for index in range(4):
         first, *others = Rooms().sequence(0, index, 4, 30, SIZE)
@@ -203,6 +207,7 @@ def test_a_sequence_keeps_its_first_view_in_sight(painter):
             assert ((z > 0) & (uv >= 0).all(1) & (uv < SIZE[::-1]).all(1)).mean() > 0.3
 
 
+@pytest.mark.expensive
 def test_a_sequence_held_askew(painter):
     tilts = []
     for index in range(6):
@@ -212,6 +217,7 @@ def test_a_sequence_held_askew(painter):
     assert np.std(tilts) > 10
 
 
+@pytest.mark.expensive
 def test_layouts_are_those_of_the_toy_scenes(painter, tmp_path):
     common = ("--scenes", 2, "--val_scenes", 1, "--size", "36x48")
     run(tmp_path / "moge", "--for", "moge", *common)
@@ -253,6 +259,7 @@ def test_workers_find_blenders_package(monkeypatch, tmp_path):
     monkeypatch.delitem(sys.modules, "bpy")
 
 
+@pytest.mark.expensive
 def test_requirements_of_rooms_are_enough_to_start(root):
     """Blender's environment lacks the other packages of requirements.txt."""
 

@@ -116,6 +116,7 @@ def test_culling_changes_nothing():
     np.testing.assert_allclose(many[0], t, rtol=1e-12)
 
 
+@pytest.mark.expensive
 def test_depth_unprojects_to_the_world_points(clips):
     for *_, frames in clips:
         for f in frames:
@@ -132,6 +133,7 @@ def test_depth_unprojects_to_the_world_points(clips):
             assert (f["depth"][hit] > 0).all()
 
 
+@pytest.mark.expensive
 def test_normals_agree_with_the_depth_and_face_the_camera(clips):
     for *_, frames in clips:
         f = frames[2]
@@ -169,6 +171,7 @@ def test_poses_are_rigid_and_look_the_right_way():
     np.testing.assert_allclose(turn([0, 0, np.pi / 2]) @ [1, 0, 0], [0, 1, 0], atol=1e-12)
 
 
+@pytest.mark.expensive
 def test_tracks_agree_with_the_depth_maps(clips):
     """The depth map at a visible track's pixel is its depth; where it is hidden, it is nearer."""
     for scene, cameras, times, frames in clips:
@@ -197,6 +200,7 @@ def test_tracks_agree_with_the_depth_maps(clips):
             assert (nearer | facing_away).all()
 
 
+@pytest.mark.expensive
 def test_points_ride_on_their_bodies(clips):
     """Distances within a body stay, and points of what stands still; points of what moves move."""
     for scene, cameras, times, _ in clips:
@@ -212,6 +216,7 @@ def test_points_ride_on_their_bodies(clips):
             np.testing.assert_allclose(d, np.broadcast_to(d[..., :1], d.shape), atol=1e-9)
 
 
+@pytest.mark.expensive
 def test_textures_ride_on_their_bodies(clips):
     """On moving bodies, the colour at a track is the same in all frames that show it, but for
     light; at shuffled tracks not.
@@ -231,6 +236,7 @@ def test_textures_ride_on_their_bodies(clips):
     assert len(a) > 300 and cosine(a, b) > 0.75 and abs(cosine(a, np.roll(b, 7, 0))) < 0.4
 
 
+@pytest.mark.expensive
 def test_visible_knows_frame_and_back_side(clips):
     scene, cameras, times, frames = clips[0]
     parts, camera, f = posed_parts(scene, times[0]), cameras[0], frames[0]
@@ -270,6 +276,7 @@ def test_same_scene_at_two_resolutions():
     assert min(shifts, key=shifts.get) == (0, 0) and shifts[0, 0] < 6
 
 
+@pytest.mark.expensive
 def test_speed(clips, capsys):
     """Printed, not asserted: frames per second of one core at 128x160."""
     scene, cameras, times = make_clip(0, 0, (128, 160), 4)

@@ -17,6 +17,7 @@ def test_normals_do_not_depend_on_the_unit(size):
     np.testing.assert_allclose(complete_normals(corners * size, 0 * corners), expected, atol=1e-9)
 
 
+@pytest.mark.expensive
 def test_sheets_pass_the_check_though_two_views_are_empty(tmp_path):
     files = [tmp_path / f"sheet{number}.obj" for number in range(4)]
     for file in files:

@@ -47,6 +47,7 @@ def kubric(tmp_path_factory):
     return out
 
 
+@pytest.mark.expensive
 def test_lbm_layout_and_values(kubric):
     # Every folder there is a sequence
     assert sorted(p.name for p in (kubric / "movi_f").iterdir()) == ["0000", "0001"]
@@ -68,6 +69,7 @@ def test_lbm_layout_and_values(kubric):
     assert 0.5 < (~data["visibility"][:, 0]).mean() < 1
 
 
+@pytest.mark.expensive
 def test_lbm_points_are_visible_where_they_say(kubric):
     """The depth at a visible track's pixel is the track's, most of the time (edges excepted)."""
     truth = lbm.clip(3, 0, (40, 56), 5, 80)
@@ -79,6 +81,7 @@ def test_lbm_points_are_visible_where_they_say(kubric):
     assert np.concatenate(agree).mean() > 0.85
 
 
+@pytest.mark.expensive
 def test_lbm_validation_file(kubric):
     data = load_pickle(kubric / "tapvid_davis.pkl")  # the restricted reader takes it
     assert sorted(data) == ["clip_00"]
@@ -93,6 +96,7 @@ def test_lbm_validation_file(kubric):
     assert all((element["video"][0] != frame).mean() > 0.5 for frame in training)
 
 
+@pytest.mark.expensive
 def test_same_command_same_bytes_whatever_the_workers(kubric, tmp_path):
     run("lbm", tmp_path / "again", *LBM, "--workers", 2)
     first, second = contents(kubric), contents(tmp_path / "again")
@@ -100,6 +104,7 @@ def test_same_command_same_bytes_whatever_the_workers(kubric, tmp_path):
     assert all(first[k] == second[k] for k in first)
 
 
+@pytest.mark.expensive
 def test_interrupted_run_goes_on_and_other_settings_are_refused(kubric, tmp_path):
     out = tmp_path / "data"
     shutil.copytree(kubric, out)
@@ -207,6 +212,7 @@ def test_left_and_right_disparity_agree_where_both_see(pairs):
         np.testing.assert_allclose(p["fx"] * p["baseline"] / d[d > 0], depth, rtol=1e-5)
 
 
+@pytest.mark.expensive
 def test_stereo_layout(tmp_path):
     run("stereo", tmp_path / "s", "--scenes", 2, "--val_scenes", 1, "--size", "32x64", "--seed", 5)
     root = tmp_path / "s" / "train"
@@ -243,6 +249,7 @@ def test_disparity_code():
 # ------------------------------------------------------------------------------ moge
 
 
+@pytest.mark.expensive
 def test_moge_layout(tmp_path):
     out = tmp_path / "m"
     run("moge", out, "--scenes", 4, "--val_scenes", 1, "--size", "48x64", "--unknown", 0.05)
@@ -295,6 +302,7 @@ def test_moge_code_without_finite_depth(tmp_path):
 # ------------------------------------------------------------------------------ pi3
 
 
+@pytest.mark.expensive
 def test_pi3_layout(tmp_path):
     out = tmp_path / "p"
     run("pi3", out, "--scenes", 1, "--val_scenes", 0, "--frames", 2)
@@ -343,6 +351,7 @@ def test_small_pi3_images_keep_the_field_of_view(tmp_path):
     np.testing.assert_allclose(found, [32, 32, cameras[0].cx - 0.5, cameras[0].cy - 0.5])
 
 
+@pytest.mark.expensive
 def test_pi3_sequences_with_photographs_and_other_cameras(tmp_path):
     picture = np.random.default_rng(0).integers(0, 256, (30, 40, 3), np.uint8)
     output.write_image(tmp_path / "photos" / "a.png", picture)
@@ -377,6 +386,7 @@ def test_pi3_sequences_with_photographs_and_other_cameras(tmp_path):
         run("pi3", tmp_path / "new", "--photos", tmp_path / "absent")
 
 
+@pytest.mark.expensive
 def test_cameras_held_askew(tmp_path):
     angles = []
     for index in range(30):
@@ -622,6 +632,7 @@ def test_mvdiff_views_are_consistent():
     assert ((mirrored & both).sum() / (mirrored | both).sum()) > 0.3
 
 
+@pytest.mark.expensive
 def test_chairs_have_a_seat_and_legs(tmp_path):
     words = ("--scenes", 3, "--size", "64x64", "--fixed_pose", "--chairs")
     run("mvdiff", tmp_path / "o", *words)
@@ -634,6 +645,7 @@ def test_chairs_have_a_seat_and_legs(tmp_path):
         run("mvdiff", tmp_path / "o", *words[:-1])
 
 
+@pytest.mark.expensive
 def test_mvdiff_layout(tmp_path, box_obj):
     out = tmp_path / "o"
     run("mvdiff", out, "--scenes", 2, "--size", "48x48")
@@ -666,6 +678,7 @@ def test_generated_objects_fill_the_unit_box():
         assert abs(np.linalg.norm(high - low) - 1) < 0.06 and np.abs(low + high).max() < 0.06
 
 
+@pytest.mark.expensive
 def test_no_pickle_surprises(kubric):
     """The files that hold pickles name numpy's array types and builtins only."""
     import pickletools

@@ -26,6 +26,7 @@ def without_new_statistics(images, mean, variance, weight, bias, training, momen
     return batch_norm(images, mean, variance, weight, bias, training, 0.0, eps)
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", one_of(NAMES, "pi3"))
 def test_a_learning_rate_near_zero_gains_nothing(name, tmp_path, tmp_path_factory, monkeypatch):
     system, data = SYSTEMS[name], tiny_data(tmp_path_factory, name)

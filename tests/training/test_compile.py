@@ -8,6 +8,8 @@ from systems import NAMES, SYSTEMS, tiny_data
 
 from bench.recipes import configured_step, read_config
 
+pytestmark = pytest.mark.expensive
+
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)

@@ -9,6 +9,8 @@ from edits import CLOCK, STEPS, TIMEOUT, Edited, each, only, oversights, same_st
 from repetitions import one_of, repetition
 from runs import checkpoint, difference, metrics, same_end
 
+pytestmark = pytest.mark.expensive
+
 # What the network and the loss read
 KEYS = {
     "lbm": "video queries tracks visible valid",

@@ -34,6 +34,7 @@ def trained(run, step: int = 1) -> list[str]:
 LAST_BLOCK = MOGE | {"encoder_options": MOGE["encoder_options"] | {"trained_blocks": 1}}
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     "name, option, frozen",
     [
@@ -50,6 +51,7 @@ def test_lora_leaves_frozen_parts_frozen(name, option, frozen, train, tmp_path):
         assert names and not [it for it in names if it.startswith(frozen)]
 
 
+@pytest.mark.expensive
 def test_a_run_of_0_10_goes_on_adapting_them(train, tmp_path):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("common.zoo.lora.frozen_layers", lambda *arguments: [])
@@ -75,6 +77,7 @@ def test_an_encoder_that_must_not_train(name, words, remedy, train):
     assert remedy in train(name, *words, code=2)
 
 
+@pytest.mark.expensive
 def test_lora_from_plain_weights_and_a_rate_without_parameters(train, tmp_path):
     train("moge")
     torch.save({"model": checkpoint(tmp_path / "run", 1)["model"]}, tmp_path / "plain.pt")
@@ -83,6 +86,7 @@ def test_lora_from_plain_weights_and_a_rate_without_parameters(train, tmp_path):
     assert all(".lora_" in name for name in trained(tmp_path / "next"))
 
 
+@pytest.mark.expensive
 def test_a_confidence_head_in_the_weights_freezes_nothing(train, tmp_path):
     train("pi3", "model.train_conf=true", "conf_freeze=false", "sky.ckpt=null")
     for step in (1, 2):
@@ -90,6 +94,7 @@ def test_a_confidence_head_in_the_weights_freezes_nothing(train, tmp_path):
         assert any(name.startswith("decoder.") for name in trained(tmp_path / "next", step))
 
 
+@pytest.mark.expensive
 def test_lora_trains_a_new_head_and_its_file_holds_it(train, tmp_path):
     train("pi3")
     words = f"init={tmp_path}/run lora=2 model.train_conf=true conf_freeze=false sky.ckpt=null"
@@ -106,6 +111,7 @@ def test_lora_trains_a_new_head_and_its_file_holds_it(train, tmp_path):
         read_weights(factors)
 
 
+@pytest.mark.expensive
 def test_lora_trains_the_image_input_that_mvdiff_adds(train, tmp_path):
     weights, about = read_weights(SMALL)
     weights["conv_in.weight"] = weights["conv_in.weight"][:, :12].contiguous()
@@ -125,6 +131,7 @@ def Clips():
 """
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("option", one_of(["lora=2", "trained_stages=0"], "lora=2"))
 def test_a_fourth_channel_trains_in_a_frozen_backbone(option, train, tmp_path):
     (tmp_path / "rgbd.py").write_text(RGBD)

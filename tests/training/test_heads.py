@@ -47,6 +47,7 @@ def fine_tune(rgbd, workspace, *more, code=0):
     return script("moge/train.py", *OWN.split(), *words, *more, code=code)
 
 
+@pytest.mark.expensive
 def test_fine_tuning_moge_2_trains_metres_and_normals(rgbd, tmp_path):
     output = fine_tune(rgbd, tmp_path)
     assert "own: metric depth" in output and "received no gradient so far" not in output
@@ -58,6 +59,7 @@ def test_fine_tuning_moge_2_trains_metres_and_normals(rgbd, tmp_path):
     assert "normal error (deg)" in output
 
 
+@pytest.mark.expensive
 def test_depth_without_a_unit_preserves_the_scale_and_says_so(rgbd, tmp_path):
     output = fine_tune(rgbd, tmp_path, "--data.datasets.0.depth_unit", 0)
     assert "own: relative depth" in output and "distilling metric_scale" in output
@@ -129,6 +131,7 @@ WITHOUT_LOSS = {
 }
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", one_of(WITHOUT_LOSS, "moge", "pi3"))
 def test_a_head_without_a_loss_is_named(name, tmp_path, tmp_path_factory):
     options, heads = WITHOUT_LOSS[name]
@@ -146,6 +149,7 @@ NEW = {
 }
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", one_of(SYSTEMS, "pi3"))
 def test_init_allow_names_what_is_new_or_left_over(name, tmp_path, tmp_path_factory):
     """The error's own advice makes the run start, from all other weights."""

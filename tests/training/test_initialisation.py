@@ -364,6 +364,7 @@ def mode_of(model: nn.Module) -> dict:
     }
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("case", CASES, ids=str)
 def test_a_training_starts_as_officially(case, monkeypatch, tmp_path, tmp_path_factory):
     narrow.isolate(monkeypatch, tmp_path)

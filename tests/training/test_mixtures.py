@@ -44,6 +44,7 @@ def without_labels(source, folder, files="*"):
     return str(folder)
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name, size", [("stereo", "4 pairs"), ("moge", "4 images")])
 def test_shares_are_printed_and_an_unused_set_need_not_exist(
     name, size, tmp_path, tmp_path_factory
@@ -55,6 +56,7 @@ def test_shares_are_printed_and_an_unused_set_need_not_exist(
     assert "WARNING: data.datasets.2.path has no effect because data.datasets.2.weight" in output
 
 
+@pytest.mark.expensive
 def test_pi3_prints_shares_and_warns_of_a_root_without_weight(tmp_path, tmp_path_factory):
     own = generated(
         tmp_path_factory, "pi3", *"--scenes 1 --frames 2 --size 48x64 --fov 60 70".split()
@@ -111,6 +113,7 @@ def test_a_pair_without_labels_is_replaced_from_its_own_set(tmp_path, tmp_path_f
     assert "half: some pairs have hardly any ground truth" in capsys.readouterr().out
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("label", ["stereo", "lidar"])
 def test_a_sparse_set_beside_a_dense_one_gets_a_warning(label, tmp_path, tmp_path_factory):
     options = entries("stereo", 1, 1, sparse=True, label_type=label)
@@ -121,6 +124,7 @@ def test_a_sparse_set_beside_a_dense_one_gets_a_warning(label, tmp_path, tmp_pat
     )
 
 
+@pytest.mark.expensive
 def test_validation_sets_have_rows_and_one_without_labels_is_left_out(tmp_path, tmp_path_factory):
     data = tiny_data(tmp_path_factory, "stereo")
     paths = {"a": data / "val", "b": data / "train"}
@@ -137,6 +141,7 @@ def test_validation_sets_have_rows_and_one_without_labels_is_left_out(tmp_path, 
     assert (tmp_path / "run/checkpoint/best.pt").is_file()
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", one_of(NAMES, "pi3"))
 def test_init_from_a_run_names_its_step_and_warns_if_unfinished(name, tmp_path, tmp_path_factory):
     first = tmp_path / "first"
@@ -151,6 +156,7 @@ def test_init_from_a_run_names_its_step_and_warns_if_unfinished(name, tmp_path, 
     assert f" from {first}, step 2" in output and "unfinished" not in output
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("low, steps, warns", [(0, 5, False), (5, 5, True), (5, 50, False)])
 def test_moge_warns_of_a_schedule_that_ends_at_low_resolution(
     low, steps, warns, tmp_path, tmp_path_factory
@@ -173,6 +179,7 @@ def test_a_recipe_for_low_resolution_alone_gets_no_warning(recipe, steps, count)
     assert len(lines) == count
 
 
+@pytest.mark.expensive
 def test_one_changed_key_keeps_the_rest_of_moges_architecture(tmp_path, tmp_path_factory):
     data = tiny_data(tmp_path_factory, "moge")
     words = "--init small --steps 1 --workers 0 --val null --data.replay 0 --data.check false"
@@ -208,6 +215,7 @@ def test_an_empty_option_gets_one_line(name, tmp_path, tmp_path_factory):
         assert f"error: '{key}' is empty: set " in output
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", ["stereo", "moge"])
 def test_an_option_may_be_empty_if_every_set_has_its_own(name, tmp_path, tmp_path_factory):
     options = entries(name, 1, image_augmentation=["jittering"])
@@ -215,6 +223,7 @@ def test_an_option_may_be_empty_if_every_set_has_its_own(name, tmp_path, tmp_pat
     assert 1 in metrics(tmp_path / "run")
 
 
+@pytest.mark.expensive
 def test_lbms_inference_takes_a_config_without_training_data(tmp_path):
     options = config.read(ROOT / "lbm/configs/small.yaml") | {"data": {"root": None}}
     (tmp_path / "mine.json").write_text(json.dumps(options))

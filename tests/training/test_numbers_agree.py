@@ -59,6 +59,7 @@ def test_poses_of_one_mesh_show_no_standard_error(second, cell):
     assert mvdiff_table({"run": summary(rows) | {"objects": rows}}).endswith(cell)
 
 
+@pytest.mark.expensive
 def test_mvdiff_counts_and_draws_meshes(tmp_path, tmp_path_factory):
     source = tiny_data(tmp_path_factory, "mvdiff") / "000"
     for number, name in enumerate(["a_pose0", "b_pose0", "b_pose1", "c_pose0", "c_pose1"]):
@@ -69,12 +70,14 @@ def test_mvdiff_counts_and_draws_meshes(tmp_path, tmp_path_factory):
     assert "only 4 validation objects from 2 meshes; use at least 10 meshes" in output
 
 
+@pytest.mark.expensive
 def test_pi3_counts_sequences(tmp_path, tmp_path_factory):
     options = {"max_steps": 1, "workers": 0, "val.samples.tartanair": 3}
     words = SYSTEMS["pi3"].words(tiny_data(tmp_path_factory, "pi3"), tmp_path / "run", options)
     assert "\n3 validation samples from 1 sequence" in script(*words)
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", one_of(NAMES, "lbm", "mvdiff"))
 def test_infer_names_the_weights_once_and_explains_its_numbers(name, tmp_path):
     words = [f"{name}/infer.py", *INPUTS[name].split(), "--checkpoint", "small", "--out", tmp_path]
@@ -89,6 +92,7 @@ def test_infer_names_the_weights_once_and_explains_its_numbers(name, tmp_path):
         assert f"crop_size {crop} (option)" in script(*words, "--crop_size", crop)
 
 
+@pytest.mark.expensive
 def test_the_card_has_the_score_of_the_table_and_the_folder_its_licences(
     tmp_path, tmp_path_factory
 ):
@@ -117,6 +121,7 @@ def test_the_licence_texts_that_travel_with_common_are_the_repositorys():
         assert copy.read_bytes() == (ROOT / file).read_bytes()
 
 
+@pytest.mark.expensive
 def test_mvdiff_reports_another_crop_size(tmp_path, tmp_path_factory):
     words = "--config mvdiff/configs/own.yaml --init small --steps 1 --workers 0 --batch_size 1"
     words += " --val.objects 1 --val.steps 1 --val.keep off --data.replay 0 --data.check false"
@@ -126,6 +131,7 @@ def test_mvdiff_reports_another_crop_size(tmp_path, tmp_path_factory):
     assert re.search(r"Settings changed.*crop size \d+ instead of crop size \d+", output)
 
 
+@pytest.mark.expensive
 def test_the_examples_depth_gets_no_hint_about_its_unit(tmp_path):
     assert "--depth_scale" not in script("moge/tools/data.py", "convert", "demo/shelf", tmp_path)
 

@@ -26,6 +26,7 @@ def validated(name, tmp_path, tmp_path_factory, **options) -> list[str]:
     return system.words(tiny_data(tmp_path_factory, name), tmp_path, system.validate, options)
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", TRAINERS)
 def test_plots_that_fail_are_one_warning(name, tmp_path, tmp_path_factory, monkeypatch):
     monkeypatch.setattr("common.log.Logger.image", fail)
@@ -48,6 +49,7 @@ def test_unreadable_data_ends_only_the_optional_block():
     assert len(said) == 1 and "10 attempts failed" in said[0]
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", TRAINERS)
 def test_a_table_without_scores_is_an_error(name, tmp_path, tmp_path_factory, monkeypatch):
     monkeypatch.setattr(
@@ -58,6 +60,7 @@ def test_a_table_without_scores_is_an_error(name, tmp_path, tmp_path_factory, mo
     assert (tmp_path / "checkpoint/00000001.pt").exists()
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", TRAINERS)
 def test_a_loss_of_zero_is_an_error(name, tmp_path, tmp_path_factory, monkeypatch):
     monkeypatch.setattr("common.log.Logger.means", lambda _: {"loss/loss": 0.0})
@@ -65,6 +68,7 @@ def test_a_loss_of_zero_is_an_error(name, tmp_path, tmp_path_factory, monkeypatc
     assert "error: the loss was 0 in every step" in output
 
 
+@pytest.mark.expensive
 def test_a_loss_that_the_log_does_not_show_may_train(tmp_path, tmp_path_factory, monkeypatch):
     logged = {"loss/loss": 0.0, "train/grad_norm": 0.5}
     monkeypatch.setattr("common.log.Logger.means", lambda _: dict(logged))
@@ -88,6 +92,7 @@ def stereo_from_small(tmp_path, disparities, *words: str, code: int = 0) -> str:
     return runs.script(*command.split(), *places, *words, code=code)
 
 
+@pytest.mark.expensive
 def test_stereo_trains_and_validates_on_the_range_of_its_weights(tmp_path):
     output = stereo_from_small(tmp_path, {"train": [8, 90], "val": [8, 70, 70, 70]})
     (warning,) = [line for line in output.splitlines() if "disparities go up to" in line]
@@ -98,6 +103,7 @@ def test_stereo_trains_and_validates_on_the_range_of_its_weights(tmp_path):
     assert losses[0] == pytest.approx(losses[1])
 
 
+@pytest.mark.expensive
 def test_stereo_stops_at_once_if_no_held_out_label_is_in_range(tmp_path):
     output = stereo_from_small(tmp_path, {"train": [8], "val": [70]}, code=2)
     assert "100 % in 1 validation pair." in output
@@ -127,6 +133,7 @@ dist.run(main)
 """
 
 
+@pytest.mark.expensive
 def test_all_ranks_leave_an_optional_block_together(tmp_path):
     script = tmp_path / "ranks.py"
     script.write_text(f"import sys; sys.path.insert(0, {json.dumps(str(runs.ROOT))})\n{RANKS}")

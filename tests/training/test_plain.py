@@ -281,6 +281,7 @@ def groups_by_name(model, optimizer) -> dict[str, dict]:
     return {name: groups[p] for name, p in model.named_parameters() if p.requires_grad}
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     ("name", "config", "trained", "frozen"),  # in millions
     [
@@ -324,6 +325,7 @@ def test_the_recipe_is_that_of_train(name, config, trained, frozen):
             assert any(group["lr"] == pytest.approx(lr, rel=1e-3, abs=0) for lr in near), step
 
 
+@pytest.mark.expensive
 @kept("moge", "pi3")
 def test_loss_and_gradients_are_those_of_train(system, data, out, tmp_path, monkeypatch):
     """Of the first step of a training from these weights, which takes OUT as `init`."""
@@ -380,6 +382,7 @@ def test_loss_and_gradients_are_those_of_train(system, data, out, tmp_path, monk
         torch.testing.assert_close(gradients[name].grad, expected, rtol=1e-3, atol=1e-6)
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     ("config", "row", "label_type"),
     [
@@ -475,6 +478,7 @@ def test_lbm_starts_from_the_published_file(hub, tmp_path_factory, tmp_path):
     assert has_weights(run.model, {k: v for k, v in weights.items() if "time_emb" not in k})
 
 
+@pytest.mark.expensive
 def test_lbm_starts_from_imagenet(hub, tmp_path_factory, tmp_path, monkeypatch):
     monkeypatch.setitem(NARROW["lbm"][1], "backbone_dim", 256)
     data = generated(tmp_path_factory, "lbm")
@@ -550,6 +554,7 @@ for system in {SYSTEMS}:
     assert runs.run(tmp_path / "start.py", gpu="h100").count("cuda False") == len(SYSTEMS)
 
 
+@pytest.mark.expensive
 def test_stereo_starts_from_its_branches_or_a_checkpoint(hub, tmp_path_factory, tmp_path):
     plain = PLAIN["stereo"]
     data = generated(tmp_path_factory, "stereo")
@@ -580,6 +585,7 @@ def test_stereo_starts_from_its_branches_or_a_checkpoint(hub, tmp_path_factory, 
     assert "--cnn_checkpoint" in line
 
 
+@pytest.mark.expensive
 def test_moge_starts_from_the_real_dinov2(fetch, tmp_path_factory, tmp_path):
     """Its encoder takes the size of the weights, and waits while the head learns."""
     expected = published_names(load_file(fetch("facebook/dinov2-small")))
@@ -590,6 +596,7 @@ def test_moge_starts_from_the_real_dinov2(fetch, tmp_path_factory, tmp_path):
     assert [group["lr"] for group in run.optimizer.param_groups] == [1e-4, 0]
 
 
+@pytest.mark.expensive
 def test_moge_starts_from_an_encoder_or_a_checkpoint(hub, tmp_path_factory, tmp_path):
     plain = PLAIN["moge"]
     data = generated(tmp_path_factory, "moge")
@@ -648,6 +655,7 @@ def test_pi3_starts_from_vggt_or_a_checkpoint(hub, tmp_path_factory, tmp_path):
     assert "decoder.1.ls1.gamma is missing" in refusal("pi3", *words)
 
 
+@pytest.mark.expensive
 def test_both_stages_of_mvdiff_start_from_stable_diffusion(hub, tmp_path_factory, tmp_path):
     """Which has half the input channels, no camera embedding and no cross-domain layers."""
     data = generated(tmp_path_factory, "mvdiff")
@@ -687,12 +695,14 @@ def test_no_training_without_the_pretrained_weights(name, hub, tmp_path_factory,
     assert not (tmp_path / "out").exists()
 
 
+@pytest.mark.expensive
 @kept("moge", "mvdiff")
 def test_it_starts_from_its_own_run(system, data, out, tmp_path):
     run = train(system, data, tmp_path, "--init", out, "--steps", 0)
     assert has_weights(run.model, load(out)["model"])
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("script", ["infer", "eval"])
 @kept("moge", "mvdiff")
 def test_scripts_take_its_folder(system, script, data, out, tmp_path):
@@ -716,6 +726,7 @@ def test_tensorboard_has_the_tags_of_train(system, out):
     assert sum(last.values()) == pytest.approx(loss, rel=1e-5)
 
 
+@pytest.mark.expensive
 @kept("lbm")
 def test_its_result_loads_without_common(system, out, tmp_path):
     """The lines of docs/copying.md, beside a copy of the files that plain.py needs."""
@@ -728,6 +739,7 @@ def test_its_result_loads_without_common(system, out, tmp_path):
     assert runs.run("-c", code, cwd=tmp_path).endswith("False False\n")
 
 
+@pytest.mark.expensive
 @kept("lbm", "mvdiff")
 def test_it_resumes_exactly(system, data, out):
     """Also without --seed: the run keeps its recipe."""
@@ -759,6 +771,7 @@ def test_its_files_follow_the_umask(out, tmp_path):
     assert modes == {(tmp_path / "ordinary").stat().st_mode}
 
 
+@pytest.mark.expensive
 @kept("moge")
 def test_a_checkpoint_of_776e621_resumes(system, tmp_path):
     """With its network, whatever the recipe's is now, and each moment at its parameter."""
@@ -780,6 +793,7 @@ def test_a_checkpoint_of_776e621_resumes(system, tmp_path):
     assert has_weights(again.model, run.model.state_dict())
 
 
+@pytest.mark.expensive
 @kept("pi3")
 def test_a_bad_step_changes_nothing(system, data, out, tmp_path, monkeypatch):
     """Neither weights, moments nor batch statistics. Many in a row end the run, unsaved."""
@@ -800,6 +814,7 @@ def test_a_bad_step_changes_nothing(system, data, out, tmp_path, monkeypatch):
     assert runs.difference(before["optimizer"]["state"], after["optimizer"]["state"]) == []
 
 
+@pytest.mark.expensive
 def test_two_processes(tmp_path_factory, tmp_path):
     """The log has the mean of ranks and batches. A bad loss of one rank stops the step of both."""
     lines = """
@@ -834,6 +849,7 @@ def read_file(path, read=read_file):
 """
 
 
+@pytest.mark.expensive
 @kept("pi3")
 def test_fp16_on_a_gpu_resumes(system, data, tmp_path):
     """The loss scale comes back with the checkpoint, and scaled steps count."""
@@ -850,6 +866,7 @@ def test_fp16_on_a_gpu_resumes(system, data, tmp_path):
     assert f"updates: {updates + 1}" in output and load(out)["scaler"]["scale"] == 8
 
 
+@pytest.mark.expensive
 def test_bf16_on_two_gpus_shares_batch_statistics(tmp_path_factory, tmp_path):
     lines = """
 def main(train=main):
@@ -963,6 +980,7 @@ def test_disparities_of_another_code_are_refused(own, tmp_path):
     assert "data.py convert" in refusal("stereo", root, tmp_path / "out", "--tiny", "--steps", 1)
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", one_of(["lbm", "stereo", "moge", "pi3"], "pi3"))
 def test_a_run_without_a_loss_fails(name, tmp_path_factory, tmp_path):
     root = generated(tmp_path_factory, name)
@@ -974,6 +992,7 @@ def test_a_run_without_a_loss_fails(name, tmp_path_factory, tmp_path):
     assert load(tmp_path)["step"] == 1
 
 
+@pytest.mark.expensive
 def test_a_resumed_run_remembers_that_it_had_a_loss(tmp_path_factory, tmp_path):
     words = generated(tmp_path_factory, "pi3"), tmp_path, "--tiny", "--steps"
     train("pi3", *words, 1)
@@ -991,6 +1010,7 @@ def test_only_a_fine_tuning_takes_whole_frames(name, tmp_path):
     assert plain.initial_model(recipe | {"init": str(tmp_path)})[1]["whole_frame"]
 
 
+@pytest.mark.expensive
 def test_stereo_counts_the_labels_beyond_its_range(own, tmp_path):
     root = own("stereo")
     code = np.zeros((64, 96, 3), np.uint8)

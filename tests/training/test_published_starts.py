@@ -67,6 +67,7 @@ def has_term(workspace, step: int) -> bool:
     return any("initial" in key for key in metrics(workspace)[step] if key.startswith("loss/"))
 
 
+@pytest.mark.expensive
 def test_a_new_stereo_run_gets_the_initial_term_and_keeps_it(train_stereo, tmp_path):
     (line,) = lines_with(train_stereo("new"), "loss.stereo.initial")
     assert "WARNING" not in line
@@ -126,6 +127,7 @@ def test_the_term_is_added_only_where_it_is_missing(row, is_added):
 # ------------------------------------------------------------------------------ mvdiff
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("start", ["latest", "none"])
 def test_mvdiffs_second_stage_starts_from_the_last_step_and_an_older_one_resumes(
     start, tmp_path, tmp_path_factory
@@ -326,6 +328,7 @@ def moge_start(tmp_path_factory):
     return data, workspace
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     "start", one_of(["init", "resume", "scratch", "lora", "part"], "init", "part")
 )

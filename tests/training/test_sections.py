@@ -20,6 +20,7 @@ def parse(name: str, workspace, *words: str):
     return import_module(f"{name}.train").parse([*own, *words])
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("included", ["small", "base"])
 @pytest.mark.parametrize("name", one_of(NAMES, "pi3"))
 def test_descendants_get_the_section_and_other_weights_do_not(name, included, tmp_path):
@@ -72,6 +73,7 @@ def test_a_run_is_found_by_an_alias_in_a_file(tmp_path):
     assert import_module("lbm.train").parse(words).init_section == "base_until_0_10"
 
 
+@pytest.mark.expensive
 def test_a_second_fine_tuning_says_so_and_resumes_without_the_first(tmp_path, tmp_path_factory):
     words = "moge/train.py --config moge/configs/own.yaml val=null data.replay=0 data.check=false"
     words += f" workers=0 accumulation=1 data={tiny_data(tmp_path_factory, 'moge')} max_steps=1"

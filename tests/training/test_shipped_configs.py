@@ -379,6 +379,7 @@ class Watch:
         ]
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", CASES)
 def test_a_config_trains_what_it_should_without_a_warning(
     name, request, monkeypatch, capsys, tmp_path, tmp_path_factory

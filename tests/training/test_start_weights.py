@@ -68,6 +68,7 @@ RANDOM = {
 }
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", one_of(NAMES, "pi3", "mvdiff"))
 def test_every_run_names_the_weights_of_each_part(name, train):
     others = ["autoencoder", "image encoder"] if name == "mvdiff" else []
@@ -80,6 +81,7 @@ def test_every_run_names_the_weights_of_each_part(name, train):
     assert resumed == dict.fromkeys(RANDOM[name], "step 1")
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", one_of(["lbm", "stereo", "moge", "pi3"], "moge"))
 def test_the_table_has_the_optimizers_rates(name, train, tmp_path):
     encoder, *others = RANDOM[name]
@@ -90,6 +92,7 @@ def test_the_table_has_the_optimizers_rates(name, train, tmp_path):
     assert f"WARNING: newly initialised weights are frozen in: {encoder}" in output
 
 
+@pytest.mark.expensive
 def test_parts_that_init_lacks_are_called_new(train, tmp_path):
     train("pi3")
     first = (tmp_path / "run").rename(tmp_path / "first")
@@ -97,6 +100,7 @@ def test_parts_that_init_lacks_are_called_new(train, tmp_path):
     assert found == dict.fromkeys(RANDOM["pi3"], str(first)) | {"confidence head": "new"}
 
 
+@pytest.mark.expensive
 def test_a_part_that_is_half_new_has_two_rows(train, tmp_path):
     train("lbm")
     first = (tmp_path / "run").rename(tmp_path / "first")
@@ -105,6 +109,7 @@ def test_a_part_that_is_half_new_has_two_rows(train, tmp_path):
     assert origins == [f"loaded from {first}", "new"]
 
 
+@pytest.mark.expensive
 def test_lbm_starts_from_imagenet_and_resumes_without_it(train, tmp_path, monkeypatch):
     resnet = resnet18()
     torch.save(resnet.state_dict(), tmp_path / "resnet.pt")
@@ -118,6 +123,7 @@ def test_lbm_starts_from_imagenet_and_resumes_without_it(train, tmp_path, monkey
     assert "resumed at step 1" in output and "random" not in output
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     ("name", "options", "file", "switch"),
     [
@@ -138,6 +144,7 @@ def test_without_internet_and_runs_that_began_at_random(
         assert config.read(tmp_path / "run" / "config.yaml")[switch] is True
 
 
+@pytest.mark.expensive
 def test_stereo_fetches_the_edgenext_beside_a_file_for_the_vit(tmp_path, monkeypatch):
     source = FoundationStereo(vit_size="vits").feature
     cnn = torch.nn.ModuleDict({"stem": source.stem, "stages": source.stages})
@@ -152,6 +159,7 @@ def test_stereo_fetches_the_edgenext_beside_a_file_for_the_vit(tmp_path, monkeyp
     assert [origins_of(model).of(name) for name in parts] == expected
 
 
+@pytest.mark.expensive
 def test_a_moge_run_keeps_the_zoom_that_it_began_with(train, tmp_path, tmp_path_factory):
     entries = moge.train.parse(["--config", "moge/configs/v1.json"]).data.datasets
     assert [entry.fov_range_relative for entry in entries] == [[0.5, 1.0]] * 3
@@ -192,6 +200,7 @@ def test_own_yaml_of_pi3_keeps_a_file_of_the_published_weights(tmp_path, monkeyp
 # ------------------------------------------------------------------------------ the best weights
 
 
+@pytest.mark.expensive
 def test_the_confidence_stage_is_chosen_by_its_own_loss(train, tmp_path):
     train("pi3")
     first = (tmp_path / "run").rename(tmp_path / "first")
@@ -203,6 +212,7 @@ def test_the_confidence_stage_is_chosen_by_its_own_loss(train, tmp_path):
     assert read_weights(tmp_path / "run")[1]["step"] == 6
 
 
+@pytest.mark.expensive
 def test_without_a_score_that_can_change_the_last_weights_count(train, tmp_path):
     """Pi3X's layers for known cameras: the validation gives it images alone."""
     x = {"model.network": "pi3x", "model.train_conf": "true", "conf_freeze": "false"}

@@ -59,6 +59,7 @@ def test_best_ends_with_the_score_of_a_blend(tmp_path):
     assert logged(tmp_path, "best/error")[-1] == (10, pytest.approx(10 - 10 * share))
 
 
+@pytest.mark.expensive
 def test_a_run_that_went_back_shows_its_new_options_and_no_later_steps(tmp_path, tmp_path_factory):
     system = SYSTEMS["pi3"]
     options = (system.validate, QUICK, {"validate_every": 1, "save_every": 1})
@@ -108,6 +109,7 @@ dist.run(train.main)
 """
 
 
+@pytest.mark.expensive
 def test_the_log_of_two_ranks_finds_wrong_ground_truth_and_a_slow_rank(tmp_path, tmp_path_factory):
     pairs = list_pairs(tiny_data(tmp_path_factory, "stereo") / "train")
     root = tmp_path / "train"
@@ -132,6 +134,7 @@ def test_the_log_of_two_ranks_finds_wrong_ground_truth_and_a_slow_rank(tmp_path,
         assert row["time/data"] >= 1000
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", one_of(NAMES, "moge"))
 def test_every_trainer_logs_the_same_answers(name, tmp_path, tmp_path_factory):
     system, root = SYSTEMS[name], tiny_data(tmp_path_factory, name)
@@ -150,6 +153,7 @@ def test_every_trainer_logs_the_same_answers(name, tmp_path, tmp_path_factory):
     assert len(re.findall("vis/ grows .* num_vis_images", output)) == (name == "moge")
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", one_of(["stereo", "moge"], "moge"))
 def test_a_mixture_has_a_loss_for_each_set(name, tmp_path, tmp_path_factory):
     root = tiny_data(tmp_path_factory, name)

@@ -102,11 +102,13 @@ def assert_averaged(run, decays: tuple) -> None:
 class TestStep:
     """Three steps of two micro-batches under a loss scale. `make smoke` runs these."""
 
+    @pytest.mark.expensive
     @pytest.mark.parametrize("name", STEPPED)
     def test_gradients_are_cleared_once_a_step(self, run):
         for step in run("accumulated").steps:
             assert [batch["is_cleared"] for batch in step["batches"]] == [True, False]
 
+    @pytest.mark.expensive
     @pytest.mark.parametrize("name", STEPPED)
     def test_every_micro_batch_is_new_and_counts_half(self, run):
         batches = [batch for step in run("accumulated").steps for batch in step["batches"]]
@@ -114,6 +116,7 @@ class TestStep:
         assert len({batch["inputs"][0] for batch in batches}) == 6
         assert len({(*batch["items"], batch["images"]) for batch in batches}) == 6
 
+    @pytest.mark.expensive
     @pytest.mark.parametrize("name", all_but(BY_EPOCHS, *SLOWER))
     def test_each_epoch_takes_every_item_in_an_order_of_its_own(self, run):
         """The tiny data sets have four items."""
@@ -121,6 +124,7 @@ class TestStep:
         items = [batch["items"][0] for step in steps for batch in step["batches"]]
         assert len(set(items[:4])) == 4 and items[4:] != items[:2]
 
+    @pytest.mark.expensive
     @pytest.mark.parametrize("name", STEPPED)
     def test_the_mean_gradient_is_unscaled_and_then_clipped(self, run):
         for step in run("accumulated").steps:
@@ -131,6 +135,7 @@ class TestStep:
             (update,) = step["updates"]
             assert_same_gradient(update["gradients"], clipped)
 
+    @pytest.mark.expensive
     @pytest.mark.parametrize("name", STEPPED)
     def test_a_large_batch_gives_the_mean_of_its_micro_batches(self, name, run):
         """Here without clipping. The batch holds one sample twice: of different samples, the batch
@@ -150,6 +155,7 @@ class TestStep:
         if name in TRAIN:  # plain.py draws its samples by the batch
             assert step["batches"][0]["items"] == first["items"] + second["items"]
 
+    @pytest.mark.expensive
     @pytest.mark.parametrize("name", STEPPED)
     def test_each_parameter_gets_its_rate_momentum_and_decay(self, name, run):
         loop = LOOPS[name]
@@ -186,6 +192,7 @@ class TestStep:
             found = [group["lr"] / plain.PUBLISHED["lr"] for group in optimizer.param_groups]
             assert found == pytest.approx(expected), step
 
+    @pytest.mark.expensive
     @pytest.mark.parametrize("name", STEPPED)
     def test_only_the_optimizer_and_the_batch_norms_change_the_network(self, name, run):
         frozen = LOOPS[name].frozen
@@ -207,6 +214,7 @@ class TestStep:
             elif key in gradients and abs(gradients[key]).max() > 1e-7:  # well above Adam's eps
                 assert is_changed, key
 
+    @pytest.mark.expensive
     @pytest.mark.parametrize("name", STEPPED)
     def test_the_kept_weights_follow_the_formula_of_the_ema(self, name, run):
         """A loop without an EMA keeps the newest weights, as with a decay of 0."""
@@ -219,6 +227,7 @@ class TestStep:
 class TestTwoRanks:
     """Two steps of two micro-batches on each rank, without clipping."""
 
+    @pytest.mark.expensive
     @pytest.mark.parametrize("name", one_of(LOOPS, "moge.train"))
     def test_they_read_different_samples_and_draw_different_numbers(self, run):
         ranks = [run("two_ranks", rank).steps for rank in (0, 1)]
@@ -240,6 +249,7 @@ class TestTwoRanks:
             unequal = differing(steps[0]["after"], steps[1]["after"])
             assert [key for key in unequal if ".running_" not in key] == []  # each has its own
 
+    @pytest.mark.expensive
     @pytest.mark.parametrize("name", one_of(LOOPS, "moge.train"))
     def test_the_first_begins_as_a_single_process_does(self, run):
         alone = run("accumulated").steps[0]["batches"][0]
@@ -299,6 +309,7 @@ VALIDATED += [(name, "validated_without_ema") for name in TRAIN if name in WITH_
 class TestValidation:
     """After the second and the third step. plain.py does not validate."""
 
+    @pytest.mark.expensive
     def test_it_scores_the_weights_that_are_kept(self, kind, run):
         validated = run(kind)
         assert list(validated.validations) == [2, 3]
@@ -312,6 +323,7 @@ class TestValidation:
             assert len(validation["used"] & kept) > 0.9 * len(kept)  # a few are in no submodule
             assert validation["in_train_mode"] == set()
 
+    @pytest.mark.expensive
     def test_the_best_weights_are_those_of_the_best_score(self, name, kind, run):
         validated = run(kind)
         tag, choose = DECIDING[name]
@@ -323,6 +335,7 @@ class TestValidation:
             (file,) = validated.workspace.glob("pipeline/unet/*.safetensors")
             assert differing(load_file(file), best) == []
 
+    @pytest.mark.expensive
     def test_it_does_not_change_the_training(self, kind, run):
         """Nor does drawing: the same samples, modes, random numbers and weights."""
         validated = run(kind)
@@ -633,6 +646,7 @@ class TestLabels:
         drawn = scenes.plain_samples("stereo", samples)
         assert_augmented([check_disparity(sample) for sample in drawn], mirrors=False)
 
+    @pytest.mark.expensive
     @pytest.mark.parametrize(
         ("size", "reach"),
         # Depth that is shrunk first may be a pixel of the view off
@@ -660,6 +674,7 @@ class TestLabels:
         reach = EXACT + 0.5 * is_turned  # turning the camera takes the nearest pixel once more
         assert_augmented([check_moge(sample, reach, is_turned) for sample in drawn], mirrors=True)
 
+    @pytest.mark.expensive
     @pytest.mark.parametrize("whole_frame", one_of([False, True], False))
     def test_pi3_dataset(self, whole_frame, scene):
         words = f"data.folder.root={scene('pi3')} data.weights.folder=1 data.weights.tartanair=0"

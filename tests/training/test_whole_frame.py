@@ -118,6 +118,7 @@ def test_the_published_networks_get_it_too(system, tmp_path, monkeypatch):
     assert width / height == pytest.approx(10 / 3, rel=0.1) and width * height > 90_000
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("system", ["moge", "pi3"])
 def test_samples_of_4_to_3_are_as_without_the_options(system, tmp_path):
     off = "data.match_aspect=false data.whole_frame=false"
@@ -127,6 +128,7 @@ def test_samples_of_4_to_3_are_as_without_the_options(system, tmp_path):
     np.testing.assert_equal(*found)
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("system", one_of(["moge", "pi3"], "moge"))
 @pytest.mark.parametrize("in_file", [False, True])
 def test_a_given_size_is_used_and_still_reaches_the_ends(system, in_file, tmp_path):
@@ -161,6 +163,7 @@ def test_a_typed_size_of_moge_yields_only_to_a_typed_switch(more, size, tmp_path
     assert MoGeDataset(cfg.data).size_of(range(1), 0) == size
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("system", ["moge", "pi3"])
 def test_mixed_shapes(system, tmp_path):
     """A batch has one size, every shape has steps of its own, and a second opening agrees."""
@@ -176,6 +179,7 @@ def test_mixed_shapes(system, tmp_path):
     np.testing.assert_equal(again, found[:2])
 
 
+@pytest.mark.expensive
 def test_pi3_trains_on_a_shape_that_no_step_has(tmp_path):
     """The steps take their shapes from the sequences with even numbers, of two resolutions."""
     items = [LANDSCAPE, PORTRAIT, (60, 45), LANDSCAPE] * 8
@@ -216,6 +220,7 @@ def points_of(dataset, count: int) -> dict[int, set[int]]:
     return found
 
 
+@pytest.mark.expensive
 @SHAPES
 @pytest.mark.parametrize("init", one_of(["official", "base"], "base"))
 def test_lbm_trains_every_point(shape, init, tmp_path):
@@ -233,12 +238,14 @@ def test_lbm_in_python_fills_free_places_with_late_points(resize, tmp_path):
     assert sorted(points_of(dataset, 1)) == list(range(1, 101, 2))
 
 
+@pytest.mark.expensive
 def test_the_published_recipe_of_lbm_keeps_its_crop_and_its_points(tmp_path):
     _, dataset = opened("lbm", tmp_path, [(*PORTRAIT, [0, 2])], "", "default.yaml")
     found = points_of(dataset, 20)
     assert found and all(20 < cell <= 80 and cell % 2 for cell in found)
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     ("appear", "places"), [([0, 2], 100), ([0, 2], 20), ([2], 100), ([0, 5], 100)]
 )
@@ -304,6 +311,7 @@ def test_plain_moge_turns_to_the_middle_of_an_image_off_centre(tmp_path):
     assert batch["image"][0][known].max() > 250
 
 
+@pytest.mark.expensive
 def test_plain_pi3_gives_a_batch_the_shape_of_its_first_sequence(tmp_path):
     for name in ("portrait", "wide"):
         invariances.write_sequence(tmp_path / name, CHANGES[name], 2)
