@@ -33,7 +33,7 @@ def predict_scene(
 
 def finite_views(out: dict[str, np.ndarray]) -> np.ndarray:
     """Which views (N,) have a finite pose and confidence, and finite points where confident."""
-    is_finite = np.isfinite(out["camera_poses"]).all((1, 2))
+    is_finite = np.array([np.isfinite(pose).all() for pose in out["camera_poses"]], bool)
     for view, points in enumerate(out.get("local_points", ())):  # all at once take much memory
         if "conf" in out:
             is_finite[view] &= not np.isnan(out["conf"][view]).any()
