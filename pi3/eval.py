@@ -590,6 +590,8 @@ def scores_of(part: str, out: dict, truth: dict, args, in_metres: bool) -> dict[
         points, true_points = _point_pairs(out, truth, without_edges=not published)
         count = min(len(points), args.max_points or len(points))
         chosen = np.linspace(0, len(points) - 1, count).astype(int)
+        if not published:  # even steps can follow a column of the image: a line has no normal
+            chosen = np.sort(np.random.default_rng(0).choice(len(points), count, replace=False))
         pairs = points[chosen], true_points[chosen]
         if args.max_distance is None:
             scores = metrics.reconstruction_in_any_unit(*pairs)
