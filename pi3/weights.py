@@ -38,7 +38,7 @@ SMALL = Path(__file__).with_name("small.safetensors")  # our own small network
 QUALITY = {  # of the included models, docs/results.md
     "small": "works on generated scenes, and fails on real images",
     "base": (
-        "estimates cameras for overlapping images, with a depth error of 10 to 18 % on three "
+        "estimates cameras for overlapping images, with a depth error of 9 to 17 % on three "
         "scenes that were used for tuning; with --no-refine, most cameras are wrong and the depth "
         "error is 12 to 21 %"
     ),
