@@ -13,8 +13,8 @@ unreadable frames.
 
 import sys
 from argparse import Namespace
-from contextlib import suppress
 from collections.abc import Iterator
+from contextlib import suppress
 from functools import partial
 from importlib.util import spec_from_file_location
 from pathlib import Path

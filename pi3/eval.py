@@ -172,7 +172,8 @@ def _depth_pairs(out: dict, maps: Sequence[np.ndarray], without_edges: bool) -> 
             true = true * away_from_edges(true, math.ceil(len(true) / len(depth) / 2))
         depths.append(resized.ravel())
         labels.append(true.ravel())
-    depth, true = np.concatenate(depths), np.concatenate(labels)
+    depth = np.concatenate(depths)
+    true = np.concatenate(labels)
     known = true > 0
     if not np.isfinite(depth[known]).all():
         raise NotFinite()
@@ -589,8 +590,9 @@ def scores_of(part: str, out: dict, truth: dict, args, in_metres: bool) -> dict[
     if part == "points":
         points, true_points = _point_pairs(out, truth, without_edges=not published)
         count = min(len(points), args.max_points or len(points))
-        chosen = np.linspace(0, len(points) - 1, count).astype(int)
-        if not published:  # even steps can follow a column of the image: a line has no normal
+        if published:
+            chosen = np.linspace(0, len(points) - 1, count).astype(int)
+        else:  # even steps can follow a column of the image: a line has no normal
             chosen = np.sort(np.random.default_rng(0).choice(len(points), count, replace=False))
         pairs = points[chosen], true_points[chosen]
         if args.max_distance is None:

@@ -131,7 +131,8 @@ def score(
             write(pair, left, truth, disparity)
         scores = metrics(*map(torch.from_numpy, (disparity, truth, counts)))
         row |= {name: value.item() for name, value in scores.items()}
-        row |= {} if math.isfinite(row["epe"]) else {"failed": NOT_FINITE}
+        if not math.isfinite(row["epe"]):
+            row["failed"] = NOT_FINITE
         rows.append(row | {"pixels": int(counts.sum())})
     seconds /= max(len(rows), 1)
     rows = [row for part in dist.gather(rows) for row in part]
