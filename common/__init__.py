@@ -1,4 +1,4 @@
-"""What the five trainers share. docs/contributing.md says which files to read first."""
+"""Code shared by the five trainers. docs/contributing.md says which files to read first."""
 
 from importlib import import_module
 from pathlib import Path

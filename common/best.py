@@ -11,16 +11,20 @@ from .scoring.history import Progress
 
 @dataclass
 class WeightFiles:
-    """The files with weights that have been scored, or should have been. A step may also be a
-    share of the way, see `Validation.blend`.
+    """The weight files of a run that have been validated, or should have been.
+
+    A step may also be a weight interpolation factor (a float), see `Validation.blend`.
     """
 
     paths: dict[float, Path]  # by step
-    in_best: float | None  # the step that best.pt holds; None if it is of no use to this run
+    in_best: float | None  # the step in best.pt; None if this run cannot use that file
 
 
 def find_files(checkpoints: Checkpoints, progress: Progress, step: int) -> WeightFiles:
-    """Those of a run that is at this step. All ranks call it, and get the first one's answer."""
+    """Returns the weight files of a run that is at `step`.
+
+    All ranks must call this, and all get rank 0's result.
+    """
     checkpoints.wait()
     files = _look(checkpoints.folder, progress, step) if dist.is_main() else None
     return dist.gather(files)[0]
@@ -29,7 +33,7 @@ def find_files(checkpoints: Checkpoints, progress: Progress, step: int) -> Weigh
 def _look(folder: Path, progress: Progress, step: int) -> WeightFiles:
     paths: dict[float, Path] = {}
     for scored in progress.steps:
-        for part in ("", "ema"):  # averaged weights are the ones that were scored
+        for part in ("", "ema"):  # prefer the EMA weights, which are the ones that were validated
             if (folder / file_name(scored, part)).exists():
                 paths[scored] = folder / file_name(scored, part)
     start = _about(folder / "start.pt")
@@ -41,14 +45,14 @@ def _look(folder: Path, progress: Progress, step: int) -> WeightFiles:
         return WeightFiles(paths, None)
     in_best = best.get("share") or best["step"]
     if "run" not in best and in_best not in progress.scores and isinstance(progress.best, float):
-        in_best = progress.best  # 9c32a4c numbered its blends like steps
+        in_best = progress.best  # commit 9c32a4c labelled interpolated weights with step numbers
     if in_best not in progress.scores and best["step"] > step:
         return WeightFiles(paths, None)
     return WeightFiles(paths | {in_best: folder / "best.pt"}, in_best)
 
 
 def _about(path: Path) -> dict:
-    """What a file holds beside weights; {} if it is missing or damaged."""
+    """Returns a weight file's "step", "share" and "run"; {} if the file is missing or damaged."""
     try:
         content = load_file(path)
     except ValueError:
@@ -57,12 +61,13 @@ def _about(path: Path) -> dict:
 
 
 def match_best(checkpoints: Checkpoints, progress: Progress, step: int) -> None:
-    """Make the best of the weights that still exist the table's best, and best.pt. All ranks call
-    it. The file that is replaced is set aside.
+    """Points `progress.best` and best.pt to the best weights that still exist on disk.
+
+    An outdated best.pt is moved to earlier_N/. All ranks must call this.
     """
     files = find_files(checkpoints, progress, step)
     if files.in_best is not None and files.in_best not in progress.scores:
-        return  # it has yet to be scored
+        return  # best.pt has not been validated yet
     while progress.best is not None and progress.best not in files.paths:
         progress.mark_gone(progress.best)
     path = checkpoints.folder / "best.pt"
@@ -83,13 +88,14 @@ def match_best(checkpoints: Checkpoints, progress: Progress, step: int) -> None:
 
 
 def match_settings(checkpoints: Checkpoints, inference: dict) -> None:
-    """Give best.pt the settings with which it has been scored again. All ranks call it."""
+    """Stores in best.pt the inference settings used to re-evaluate it. All ranks must call this."""
     path = checkpoints.folder / "best.pt"
     if not (inference and dist.is_main() and _about(path)):
         return
     content = load_file(path)
     if content.get("inference") != inference:
-        content = snapshot(content | {"inference": inference})  # its tensors are part of the file
+        # Copy the tensors, which are memory-mapped from the file that is about to be replaced
+        content = snapshot(content | {"inference": inference})
         checkpoints.write("best.pt", write_file, path, content)
         checkpoints.wait()
 

@@ -1,6 +1,7 @@
-"""Helpers with which each folder's command_line.py translates the shared options to its own keys.
+"""Helpers that translate the shared options (--data, --lr, ...) to a trainer's own config keys.
 
-That happens once, while parsing, so a run stores the same config for either spelling.
+Each trainer's command_line.py calls them once, while parsing. A run therefore stores the same
+config whether the user gave the shared option or the trainer's key.
 """
 
 import math
@@ -17,11 +18,11 @@ from .files.storage import is_class
 from .runtime import shell
 from .weights import matches
 
-Idle = tuple[str, str]  # patterns of options, separated by spaces, and why they have no effect
+Idle = tuple[str, str]  # (space-separated option patterns, why these options have no effect)
 
 
 def put(cfg: Config, option: Given, key: str, value: Any) -> None:
-    """Set a key on behalf of a shared option, unless a later file or argument has set it."""
+    """Sets `key` for the shared `option`, unless a later file or argument has set `key`."""
     if not is_overridden(cfg, option, key):
         config.assign(cfg, key, value, cfg.free_sections, option.typed)
 
@@ -33,7 +34,10 @@ def is_overridden(cfg: Config, option: Given, key: str) -> bool:
 
 
 def put_default(cfg: Config, option: Given, key: str, value: Any) -> None:
-    """`put` for a value that the option only implies: a typed one wins in any position."""
+    """Like `put`, for a value that `option` only implies.
+
+    A value for `key` on the command line wins, even if it comes before `option`.
+    """
     if not is_typed(cfg, key):
         put(cfg, option, key, value)
 
@@ -53,24 +57,27 @@ def path_of(option: Given) -> str:
 
 
 def inside(root: str, name: str) -> str | None:
-    """The path of a file or folder in a data set, which may be packed; None if there is none."""
+    """Returns the path of `name` in the (possibly packed) data set `root`, or None if absent."""
     if is_class(root):
         return None
     try:
         path = storage.open_root(root) / name
-    except FileNotFoundError:  # an address without a data set, which its reader reports
+    except FileNotFoundError:  # no data set at this URL; the data set reader reports that later
         return None
     exists = storage.is_dir(path) or storage.is_file(path)
     return f"{root.rstrip('/')}/{name}" if exists else None
 
 
 def beside(path: str, name: str) -> str:
-    """The path with another last part. Unlike `Path.with_name`, this keeps s3:// intact."""
+    """Replaces the last component of `path`. Unlike `Path.with_name`, this keeps s3:// intact."""
     return path[: path.rindex(Path(path).name)] + name
 
 
 def refuse_mixture(option: Given, count: int, keys: Sequence[str]) -> None:
-    """ValueError if the config has several data sets. keys: those to use instead of the option."""
+    """Raises ValueError if the config mixes several data sets (`count` > 1).
+
+    keys: the config keys that the error message suggests instead of `option`.
+    """
     if count > 1:
         fault = f"'{option.name}' sets a single data set, but the config mixes {count}"
         more = " and so on" if len(keys) > 3 else ""
@@ -78,8 +85,9 @@ def refuse_mixture(option: Given, count: int, keys: Sequence[str]) -> None:
 
 
 def only_entry(cfg: Config, option: Given, new: dict[str, Any]) -> str:
-    """The key of the entry in `data.datasets` or `val.datasets` that `data.root` or `val.root`
-    stands for. new: the entry for an empty list.
+    """Returns the key of the single `datasets` entry that `data.root` or `val.root` refers to.
+
+    new: the entry to create if `data.datasets` or `val.datasets` has none in use.
     """
     section = option.key.partition(".")[0]
     used = _entries_in_use(cfg, section)
@@ -97,8 +105,9 @@ def _entries_in_use(cfg: Config, section: str) -> list[str]:
 
 
 def follows_data(cfg: Config, data: Given, former: str | None) -> bool:
-    """Whether `val.datasets` names no data of its own, and so is to follow `data.root`. former: the
-    held-out part of the training set that `data.root` replaces.
+    """Whether `val.datasets` should be derived from `data.root`, because it names no other data.
+
+    former: the path of the validation split of the training set that `data.root` replaces.
     """
     key = "val.datasets.0.path"
     if cfg.last_given("val.root") or is_typed(cfg, key) or is_overridden(cfg, data, key):
@@ -117,14 +126,16 @@ def number_of(option: Given) -> float:
 
 
 def check_steps(cfg: Config) -> None:
-    """Check the type of `steps` where its default is null."""
+    """Checks the type and range of `steps`, for trainers in which it defaults to null."""
     cfg.steps = config.fit(cfg.steps, 1, "steps")
     if isinstance(cfg.steps, int) and cfg.steps < 1:
         raise ValueError(f"steps must be at least 1, not {cfg.steps}")
 
 
 def check_loss_rows(cfg: Config) -> None:
-    """Refuse loss.NAME=WEIGHT, as other trainers take it, where `loss` is a table."""
+    """Raises ValueError for loss.NAME=WEIGHT, in trainers whose `loss` has a section per label
+    type. The other trainers accept that form.
+    """
     for label, row in cfg.loss.items():
         if row is not None and not isinstance(row, dict | list):
             remedy = "weights are set as loss.LABEL_TYPE.TERM.weight, see `--help all`"
@@ -132,13 +143,15 @@ def check_loss_rows(cfg: Config) -> None:
 
 
 def inherited(cfg: Config, keys: Sequence[str]) -> list[str]:
-    """Those of these options under `data` that an entry of `data.datasets` does not override."""
+    """Returns `data.KEY` for each of `keys` that some `data.datasets` entry does not override."""
     entries = [entry for entry in cfg.data.datasets or [] if isinstance(entry, dict)]
     return [f"data.{key}" for entry in entries for key in keys if key not in entry]
 
 
 def groups_naming(cfg: Config, words: Sequence[str]) -> list[int]:
-    """The groups in `optimizer.params` that have one of the words in each `include` pattern."""
+    """Returns the indices of the groups in `optimizer.params` in which every `include` pattern
+    contains one of `words`.
+    """
     found = []
     for number, group in enumerate(cfg.optimizer.params):
         patterns = (group.get("params") or {}).get("include", ["*"])
@@ -148,7 +161,10 @@ def groups_naming(cfg: Config, words: Sequence[str]) -> list[int]:
 
 
 def add_group(cfg: Config, patterns: Sequence[str]) -> int:
-    """Move parameters to a new last group, with the options of the first. Returns its index."""
+    """Moves the parameters that match `patterns` to a new, last optimizer group.
+
+    The new group copies the options of the first group. Returns the new group's index.
+    """
     groups = cfg.optimizer.params
     for group in groups:
         group.params = group.get("params") or Config()
@@ -161,7 +177,7 @@ def add_group(cfg: Config, patterns: Sequence[str]) -> int:
 
 
 def warn_if_frozen(cfg: Config, encoder: nn.Module, warn: Callable[[str], None]) -> None:
-    """Warn of a typed `encoder_lr` if no parameter of the encoder trains."""
+    """Warns if the command line sets `encoder_lr` although the whole encoder is frozen."""
     option = cfg.last_given("encoder_lr")
     trains = any(parameter.requires_grad for parameter in encoder.parameters())
     if option and option.typed and option.value and not trains:
@@ -175,7 +191,10 @@ def warn_if_frozen(cfg: Config, encoder: nn.Module, warn: Callable[[str], None])
 
 
 def warn_of_idle(cfg: Config, idle: Iterable[Idle], warn: Callable[[str], None]) -> None:
-    """Warn of each typed option that another one makes ineffective. idle: the folder's own."""
+    """Warns about command-line options that have no effect because of another option.
+
+    idle: the trainer's own rules, in addition to those shared by all trainers.
+    """
     typed = {it.key: it.value for it in cfg.given if it.typed}
     before = {key: config.find(cfg.defaults, key) for key in typed}
     before |= {it.key: it.value for it in cfg.given if not it.typed}
@@ -187,7 +206,10 @@ def warn_of_idle(cfg: Config, idle: Iterable[Idle], warn: Callable[[str], None])
 
 
 def idle_entries(cfg: Config) -> Iterator[Idle]:
-    """The paths of the unused entries of `data.datasets`, whose weights have been checked."""
+    """Yields the `path` option of each `data.datasets` entry with weight 0, and the reason.
+
+    The sampling weights must already have been checked.
+    """
     for number, entry in enumerate(cfg.data.datasets or []):
         weight = entry.get("weight")
         if weight not in (None, "pairs") and not float(weight):
@@ -204,7 +226,7 @@ def _idle_in_all(cfg: Config) -> Iterator[Idle]:
 
 
 def preset_lines(cfg: Config) -> Iterator[str]:
-    """Which section of the config files applies, if they have any."""
+    """Yields a log line that names the config preset in use, if the config files have presets."""
     section = cfg.get("init_section", "auto")
     if section == "none":
         yield "config preset: none (using the defaults for published weights)"
@@ -213,14 +235,14 @@ def preset_lines(cfg: Config) -> Iterator[str]:
 
 
 def kept_lines(cfg: Config) -> Iterator[str]:
-    """Which options a resumed run keeps, although the config file has changed."""
+    """Yields a log line with the options that a resumed run keeps although own.yaml has changed."""
     if kept := [key for key in cfg.kept if not is_typed(cfg, key)]:
         reason = "own.yaml has changed since the run started; only the command line overrides"
         yield f"config: the run keeps its {', '.join(kept)}: {reason} these"
 
 
 def warnings_of(cfg: Config) -> Iterator[str]:
-    """Lines about options that probably do not do what the user expects."""
+    """Yields warnings about options that probably do not do what the user expects."""
     epochs = cfg.last_given("epochs")
     if epochs and cfg.get("steps") and (epochs.typed or _is_after_steps(cfg, epochs)):
         remedy = "set steps=null to count in epochs"
@@ -235,7 +257,7 @@ def warnings_of(cfg: Config) -> Iterator[str]:
 
 
 def _is_after_steps(cfg: Config, epochs: Given) -> bool:
-    """Whether a file sets `epochs` alone, and nothing sets `steps` later."""
+    """Whether the file that sets `epochs` does not set `steps`, and nothing sets `steps` later."""
     sets_both = any(it.key == "steps" and it.file == epochs.file for it in cfg.given)
     return not sets_both and not is_overridden(cfg, epochs, "steps")
 

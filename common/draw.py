@@ -14,10 +14,10 @@ from .files.images import read_image
 from .files.outputs import Item, Outputs
 from .runtime import shell
 
-MAX_POINTS = 40_000  # of a cloud: the browser loads those of every step
-HEIGHT = 400  # of a picture, at least
-TITLE = 34  # height of the strip with it
-BAR = 120  # width of the strip with the colours
+MAX_POINTS = 40_000  # per point cloud, because the browser loads the clouds of all steps
+HEIGHT = 400  # minimum height of an image in a `sheet`
+TITLE = 34  # height of the title strip above each image
+BAR = 120  # width of the colour bar, with its labels
 GAP = 4  # pixels between the images of a `sample_sheet`
 BLACK = (0, 0, 0)
 _LEVELS = np.arange(256, dtype=np.uint8)[:, None]
@@ -25,7 +25,10 @@ _TURBO = cv2.cvtColor(cv2.applyColorMap(_LEVELS, cv2.COLORMAP_TURBO), cv2.COLOR_
 
 
 def colorize(values: np.ndarray, lo: float, hi: float) -> np.ndarray:
-    """(H, W) numbers as (H, W, 3) uint8 RGB, turbo from lo to hi; those not finite are black."""
+    """Maps (H, W) values to (H, W, 3) uint8 RGB with the turbo colour map, from `lo` to `hi`.
+
+    Non-finite values are black.
+    """
     above = np.asarray(np.clip(values, lo, max(lo, hi)) - lo, np.float32)
     levels = cv2.convertScaleAbs(above, alpha=255 / max(float(hi - lo), 1e-12))
     rgb = cv2.applyColorMap(levels, _TURBO)
@@ -43,7 +46,7 @@ def at_height(image: np.ndarray, height: int) -> np.ndarray:
 def contact_sheet(
     images: list[np.ndarray], columns: int | None = None, gap: int = 4, height: int | None = None
 ) -> np.ndarray:
-    """Lay images (h, w, 3) uint8 out in rows on white; scaled to `height` first."""
+    """Arranges (h, w, 3) uint8 images in a grid on white, after scaling to `height` if given."""
     if not images:
         raise ValueError("a contact sheet needs at least one image")
     images = [at_height(image, height) for image in images] if height else images
@@ -58,7 +61,10 @@ def contact_sheet(
 
 
 def sheet_item(folder: Path, *names: str) -> Item:
-    """Contact sheets as an item of `Outputs`. Unrecorded ones are known by their white gaps."""
+    """Returns the `Outputs` item for the contact sheets `names`.
+
+    Sheets that were written without a record are recognized by the white gaps between columns.
+    """
 
     def unrecorded() -> list[str]:
         is_white = read_image(folder / names[0]).min(2) > 200
@@ -68,7 +74,7 @@ def sheet_item(folder: Path, *names: str) -> Item:
 
 
 def with_captions(sheet: np.ndarray, names: list[str], gap: int = 4) -> np.ndarray:
-    """A contact sheet under the names of its columns, which may have several lines."""
+    """Adds a caption above each column of a contact sheet. Captions may have several lines."""
     width = sheet.shape[1]
     room = int(0.9 * width / len(names))
     columns = [name.split("\n") for name in names]
@@ -81,8 +87,10 @@ def with_captions(sheet: np.ndarray, names: list[str], gap: int = 4) -> np.ndarr
 
 
 def with_title(image: np.ndarray, title: str, share: float = 1.0) -> np.ndarray:
-    """An image under a title, if there is one. A title that is longer than this share of the
-    width is made a little smaller, and then loses its beginning.
+    """Adds `title` above `image`, unless it is empty.
+
+    A title wider than the fraction `share` of the image is shrunk a little, then truncated on the
+    left.
     """
     if not title:
         return image
@@ -103,9 +111,11 @@ def sample_sheet(
     error_limit: str = "",
     title_share: float = 1.0,
 ) -> np.ndarray:
-    """Rows of (a sample's name, its images), scaled to `height`, under the captions of the columns.
-    error_limit: what red stands for in the column "error", which gets a colour bar. title_share:
-    see `with_title`.
+    """Draws a grid with one row per sample and a caption above each column.
+
+    rows: (sample name, images) pairs. The images are scaled to `height`.
+    error_limit: the value shown as red in the "error" column, which gets a colour bar.
+    title_share: the `share` argument of `with_title`.
     """
     images = [image for _, row in rows for image in row]
     grid = contact_sheet(images, len(captions), GAP, height)
@@ -120,7 +130,7 @@ def sample_sheet(
 
 
 def _colour_bar(width: int, column: int, columns: int, limit: str) -> np.ndarray:
-    """A strip for a sheet of this width, with the colours from 0 to `limit` above one column."""
+    """Returns a strip, `width` pixels wide, with a colour bar from 0 to `limit` above `column`."""
     strip = _strip(width)
     cell = (width + GAP) // columns
     size = _fitted_size(f"0 ---- {limit}", width, cell - GAP)
@@ -146,12 +156,12 @@ def _fitted_size(text: str, width: int, room: int) -> float:
 
 
 def text_width(text: str, size: float) -> int:
-    """In pixels, as `write` draws it."""
+    """Returns the width of `text` in pixels, as `write` draws it."""
     return cv2.getTextSize(_drawable(text), cv2.FONT_HERSHEY_SIMPLEX, size, _stroke(size))[0][0]
 
 
 def _drawable(text: str) -> str:
-    """OpenCV cannot take the bytes of a file name that are not UTF-8."""
+    """Replaces the non-UTF-8 bytes of a file name, which OpenCV does not accept."""
     return text.encode(errors="replace").decode()
 
 
@@ -160,7 +170,7 @@ def _stroke(size: float) -> int:
 
 
 def _strip(width: int) -> np.ndarray:
-    """White room for a line of text on an image of this width."""
+    """Returns a white strip for one line of text, for an image of this width."""
     return np.full((max(20, round(36 * _caption_size(width))), width, 3), 255, np.uint8)
 
 
@@ -171,7 +181,10 @@ def _write_on_strip(strip: np.ndarray, text: str, left: int, size: float) -> Non
 def sheet(
     pictures: dict[str, np.ndarray], columns: int, scale: list[str] | None = None
 ) -> np.ndarray:
-    """Pictures (h, w, 3) uint8 under titles, in rows, beside the values of their colours."""
+    """Arranges {title: (h, w, 3) uint8 image} in a grid, with the title above each image.
+
+    scale: labels for a colour bar on the right, from top to bottom.
+    """
     cells = []
     for title, picture in pictures.items():
         height, width = picture.shape[:2]
@@ -193,7 +206,7 @@ def sheet(
 
 
 def write(picture: np.ndarray, text: str, place: tuple[int, int], size: float = 0.65) -> None:
-    """Put a line of text into a picture; place: (x, y) of its left lower corner."""
+    """Draws a line of text on `picture`. place: (x, y) of the text's bottom-left corner."""
     text = _drawable(text)
     stroke = _stroke(size)
     cv2.putText(picture, text, place, cv2.FONT_HERSHEY_SIMPLEX, size, BLACK, stroke, cv2.LINE_AA)
@@ -203,9 +216,13 @@ def write(picture: np.ndarray, text: str, place: tuple[int, int], size: float = 
 
 
 def show_points(board: Any, step: int, tag: str, points: Any, colours: Any, poses: Any) -> None:
-    """Write a point cloud and cameras for the 3-D view of `board`, a SummaryWriter. points (n, 3),
-    thinned out, those not finite left out; colours (n, 3) uint8; poses (c, 4, 4) camera-to-world,
-    OpenCV's axes. The first camera is red, and the scene is seen from behind it.
+    """Writes a point cloud and cameras to the 3-D view of `board`, a SummaryWriter.
+
+    The first camera is red, and the scene is viewed from behind it.
+
+    points: (n, 3). Non-finite points are dropped, and the rest subsampled to at most MAX_POINTS.
+    colours: (n, 3) uint8.
+    poses: (c, 4, 4) camera-to-world, with OpenCV's axes.
     """
     poses = np.asarray(poses, np.float32)
     points = np.asarray(points, np.float32)
@@ -225,7 +242,7 @@ def show_points(board: Any, step: int, tag: str, points: Any, colours: Any, pose
     material = {"cls": "PointsMaterial", "size": max(0.02, 2 / len(known) ** 0.5)}
     board.add_mesh(
         tag,
-        (turned / size * np.array([1, -1, -1], np.float32))[None],  # y is up there
+        (turned / size * np.array([1, -1, -1], np.float32))[None],  # y is up in TensorBoard
         colours[None],
         config_dict={"material": material},
         global_step=step,
@@ -233,14 +250,17 @@ def show_points(board: Any, step: int, tag: str, points: Any, colours: Any, pose
 
 
 def write_points(folder: str | Path, scenes: dict[str, tuple]) -> None:
-    """Write {tag: what `show_points` takes} to a folder for TensorBoard, and say how to look. Each
-    tag has an event file, which replaces its earlier one. Other logs in the folder stay.
+    """Writes point clouds to `folder` for TensorBoard, and prints the command to view them.
+
+    scenes: {tag: (points, colours, poses)}, see `show_points`. Each tag gets its own event file,
+    which replaces that tag's previous file. Other logs in the folder are kept.
     """
     if not scenes:
         return
     from torch.utils.tensorboard import SummaryWriter  # takes a second to import
 
-    # Nobody else writes such names. They contain the time, so replacing a file removes the old one.
+    # Overwriting is safe, as only this function writes such file names. The names contain a
+    # timestamp, so replacing a file means deleting the old one.
     outputs = Outputs(folder, "infer.py", overwrite=True, say=lambda line: None)
     for tag, scene in scenes.items():
         ending = f".{hashlib.sha256(os.fsencode(tag)).hexdigest()[:8]}.points"
@@ -257,7 +277,7 @@ def write_points(folder: str | Path, scenes: dict[str, tuple]) -> None:
 
 
 def _unrecorded_points(folder: Path) -> Iterator[str]:
-    """The logs in a folder that begin with a point cloud, as those of a training do not."""
+    """Yields the event files in `folder` that begin with a point cloud. Training logs never do."""
     for path in folder.glob("events.out.*"):
         with open(path, "rb") as file:
             if path.suffix != ".points" and b"_VERTEX" in file.read(512):
@@ -265,7 +285,7 @@ def _unrecorded_points(folder: Path) -> Iterator[str]:
 
 
 def camera_lines(pose: np.ndarray, size: float) -> np.ndarray:
-    """Points (n, 3) along the edges of a camera's pyramid."""
+    """Returns (n, 3) points along the edges of a camera's frustum."""
     x, y, z = size * np.array([1, 0.75, 1.5], np.float32)
     corners = np.array([[-x, -y, z], [x, -y, z], [x, y, z], [-x, y, z]])
     along = np.linspace(0, 1, 60, dtype=np.float32)[:, None]

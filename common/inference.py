@@ -1,4 +1,4 @@
-"""What the five infer.py share: messages about options, progress, and continuing a job."""
+"""Code shared by the five infer.py scripts: option warnings, progress, and resuming a job."""
 
 import hashlib
 import os
@@ -23,7 +23,7 @@ T = TypeVar("T")
 
 
 def tell_unused(unused: dict[str, str], where: str = "") -> None:
-    """Name the options on the command line that have no effect. unused: {option: why}."""
+    """Prints a line for each command-line option that has no effect. unused: {option: reason}."""
     for option in (word.partition("=")[0] for word in sys.argv):
         if option in unused and dist.is_main():
             print(f"{option} has no effect{where}: {unused[option]}")
@@ -36,14 +36,14 @@ def unused_amp(args: Namespace, device: torch.device) -> dict[str, str]:
 
 
 def progress(items: Iterable[T], title: str, total: int, unit: str) -> Iterator[T]:
-    """The items, with a bar on a terminal. A log file gets a line every 30 seconds instead."""
+    """Yields `items` with a progress bar. A log file gets a line every 30 seconds instead."""
     yield from progress_bar(items, title, total, unit=unit, leave=False, delay=1)
 
 
 @contextmanager
 def interruptible(line: str) -> Iterator[None]:
-    """Ctrl-C, or SIGTERM as a scheduler sends it, ends the block and the script with this line."""
-    if threading.current_thread() is not threading.main_thread():  # only that one gets signals
+    """On Ctrl-C or SIGTERM (as sent by a job scheduler) in the block, prints `line` and exits."""
+    if threading.current_thread() is not threading.main_thread():  # other threads get no signals
         yield
         return
     before = signal.signal(signal.SIGTERM, signal.default_int_handler)
@@ -57,7 +57,7 @@ def interruptible(line: str) -> Iterator[None]:
 
 
 def about_unfinished(outputs: Iterable[tuple[Outputs, Item]]) -> str:
-    """What to append to the line of `interruptible`, for a job of many inputs."""
+    """Returns a suffix for the message of `interruptible`, if inputs have earlier results."""
     has_earlier = any(folder.files_of(item) for folder, item in outputs)
     return "; unfinished inputs keep the results of an earlier run" if has_earlier else ""
 
@@ -65,14 +65,15 @@ def about_unfinished(outputs: Iterable[tuple[Outputs, Item]]) -> str:
 def digest_of(
     args: Namespace, files: Iterable[str | Path | None], ignored: Sequence[str] = ()
 ) -> str:
-    """A digest of the options, and of input files and weights by their sizes and times. It does
-    not depend on how the paths of these files are spelled.
+    """Hashes the options, and the sizes and modification times of `files` (inputs and weights).
+
+    The digest does not depend on how the paths of `files` are written.
     """
     ignored = ["out", "overwrite", "device", "checkpoint", "onnx", *ignored]
     options = {name: value for name, value in vars(args).items() if name not in ignored}
     digest = hashlib.sha256(repr(options).encode())
     for file in filter(None, files):
-        version: tuple = (str(file),)  # of a URL
+        version: tuple = (str(file),)  # the fallback for a URL
         with suppress(OSError):
             status = os.stat(file)
             version = (Path(file).resolve().parts[-2:], status.st_size, status.st_mtime_ns)
@@ -92,15 +93,17 @@ def job_of(args: Namespace, files: Iterable[str | Path], ignored: Sequence[str] 
 
 
 def remaining(outputs: dict[T, list[tuple[Outputs, Item]]], unit: str) -> list[T]:
-    """This rank's share of the inputs that an interrupted job has not finished; of all inputs if
-    the job was finished or is new. outputs: {input: what is written for it}.
+    """Returns the inputs that this rank has to process.
+
+    An interrupted job continues with its unfinished inputs. A new or finished job processes all.
+    outputs: {input: the outputs that are written for it}.
     """
     is_done = lambda pairs: all(folder.progress(item) == "done" for folder, item in pairs)
     left = [key for key, pairs in outputs.items() if not is_done(pairs)]
     if left and len(left) < len(outputs) and dist.is_main():
         done = f"{len(outputs) - len(left)} of {len(outputs)} {unit}s are done"
         print(f"resuming an earlier job: {done}", flush=True)
-    dist.gather(None)  # no rank writes before all have looked
+    dist.gather(None)  # barrier: no rank may write before all have checked the existing outputs
     mine = (left or list(outputs))[dist.rank() :: dist.world_size()]
     if not left:
         for key in mine:

@@ -1,12 +1,12 @@
-"""The start of a training: from a command and its workspace to the first step.
+"""Starts a training run: everything between parsing the command and the first step.
 
     run = Run(cfg, KINDS)                        finds the checkpoint to start from
     last_step = run.decide(length, samples)      new, resume, extend or refuse
     step = run.restore(state)                    loads that checkpoint
-    run.compare(model, sets)                     stops ranks that differ in weights or data
+    run.compare(model, sets)                     raises if ranks differ in weights or data
     run.start(state, last_step)                  the first call that writes to the workspace
 
-This file reads and writes; the rules are in resume/decision.py.
+This file does the I/O; the rules are in resume/decision.py.
 """
 
 import hashlib
@@ -51,9 +51,11 @@ from .zoo.origins import Parts, origins_of
 
 
 class Run:
-    """All ranks make the same calls. `saved` is the checkpoint or the weights to start from, None
-    for a run that begins as its config says. `cfg.accumulation` is set here. ValueError on all
-    ranks if they differ in code or options.
+    """Sets up a new or resumed run. All ranks must make the same calls.
+
+    `saved` is the checkpoint or the weights to start from, or None if the config alone defines the
+    start. The constructor sets `cfg.accumulation`, and raises ValueError on all ranks if they
+    differ in code or options.
     """
 
     decision: Decision  # set by `decide`
@@ -72,12 +74,12 @@ class Run:
         folder = self.log.folder / "checkpoint"
         self.checkpoints = Checkpoints(folder, cfg.keep_last, cfg.keep_every, self.log.text)
         self.earlier: Path | None = None  # where `start` has moved an earlier run
-        self.is_first = False  # `start` has found that no run has used the workspace
-        self._notes: list[str] = []  # lines about the steps to come, which follow the decision
-        self._reasons: list[Change] = []  # not to continue from the newest checkpoint
-        self._keeps_config = False  # of a finished run, which `cfg` does not describe
-        self._restored: str | None = None  # the name of what `restore` has loaded
-        self._omitted_init: str | None = None  # which `keep_init` has filled in
+        self.is_first = False  # set by `start` if no run has used the workspace before
+        self._notes: list[str] = []  # log lines on the remaining steps, printed after the decision
+        self._reasons: list[Change] = []  # reasons not to resume from the newest checkpoint
+        self._keeps_config = False  # keep a finished run's config.yaml, as `cfg` differs from it
+        self._restored: str | None = None  # the `checkpoint` option that `restore` has loaded
+        self._omitted_init: str | None = None  # the `init` value that `keep_init` has filled in
         self._listing = self._read_listing()
         pickled.trust(folder)
         if self._listing and self.command.checkpoint == "latest":
@@ -99,19 +101,19 @@ class Run:
         self._requested = self._ask(self.saved)
         self._keep_recipe()
         self._requested.class_mode = self._stored.class_mode if self.resumed_folder else "fixed"
-        # By which a script keeps the earlier behaviour for a run that an earlier version began
+        # Lets a script keep its old behaviour for runs that an earlier version started
         self.first_format = self._stored.first_format if self.resumed_folder else FORMAT
         self._requested.first_format = self.first_format
         self._requested.init_section = cfg.get("init_section")
         set_run_mode(self._requested.class_mode, config.flatten(cfg, lists=True).values())
         self.checkpoints.run = self._requested
-        self.checkpoints.is_new_run = self.is_new  # where forks of train.py read it
+        self.checkpoints.is_new_run = self.is_new  # forks of train.py read this attribute
         self.samples_a_step = self._fit_batch()
 
     # ------------------------------------------------------------------------------ where it starts
 
     def _find_start(self) -> tuple[Saved | None, Source, bool]:
-        """What to start from and where that lies; whether the command just continues the run."""
+        """Returns (the checkpoint to start from, its `Source`, whether this is a plain resume)."""
         checkpoints = self.checkpoints
         own_folder = checkpoints.folder.resolve()
         named = find_checkpoint(self.command.checkpoint)
@@ -121,17 +123,17 @@ class Run:
         last_step = checkpoints.last_step()
         try:
             newest = checkpoints.load("latest")
-        except ValueError:  # all are damaged
+        except ValueError:  # all checkpoints are damaged
             if which == "latest":
                 raise
             newest = None
 
         if newest and newest.resumes:
             then, now = self._record_of(newest), self._ask(newest)
-            if which != "latest" or newest.step == 0:  # otherwise they are not compared yet
+            if which != "latest" or newest.step == 0:  # otherwise `decide` compares the weights
                 self._read_weights(then, now, with_checkpoint=_began_with_file(then))
             reasons = reasons_to_start_over(then, now, self.command, newest.step)
-            self._reasons = dist.gather(reasons)[0]  # the record has the first rank's paths
+            self._reasons = dist.gather(reasons)[0]  # rank 0 decides: the record has its paths
             if not self._reasons:
                 return newest, "newest", True
             newest = None
@@ -150,7 +152,11 @@ class Run:
         return saved, "earlier" if saved.step < last_step else "newest", False
 
     def _keep_recipe(self) -> None:
-        """Omitting an option must not delete checkpoints, nor omitting --config switch recipes."""
+        """Protects a resumed run against omitted options.
+
+        The run inherits `keep_last` and `keep_every`, so that no checkpoint is deleted by accident.
+        Raises ValueError if omitting --config would change the training options.
+        """
         cfg, then, now = self.cfg, self._stored, self._requested
         now.has_config = bool(cfg.files)
         if not self.is_new:
@@ -171,15 +177,16 @@ class Run:
             raise ValueError(f"{fault}: resume it with {self._with_own_config()}")
 
     def _with_own_config(self) -> str:
-        """This command, with the options that the run has stored."""
+        """Returns the current command line, with `--config WORKSPACE/config.yaml` added."""
         script, *words = sys.argv
         launcher = "torchrun ..." if "RANK" in os.environ else "python"
         stored = self.log.folder / "config.yaml"
         return f"{launcher} {shell.command(script, '--config', stored, *words)}"
 
     def keep_init(self) -> None:
-        """Give `cfg.init` the value of a resumed run if the command omits it. Those weights have
-        decided its architecture and more.
+        """Restores `cfg.init` from the resumed run if the command omits it.
+
+        The initial weights have determined the run's architecture, among other things.
         """
         stored = self._stored.options.get("init")
         option = self.cfg.last_given("init")
@@ -194,13 +201,15 @@ class Run:
             return Record()
         options = training_options(saved.record.options, self.kinds.free)
         then = replace(saved.record, options=options)
-        if saved.step == 0:  # no step has been made with these
+        if saved.step == 0:  # no step has used these values, so they may still change
             then.samples_a_step = then.steps_per_epoch = None
         return then
 
     def _ask(self, saved: Saved | None) -> Record:
-        """The run that the command asks for, if it starts from `saved`. It keeps that run's total
-        batch size, unless the command changes `accumulation` or gives `total_batch_size`.
+        """Returns the record of the run that the command requests, when starting from `saved`.
+
+        The record keeps the total batch size of `saved`, unless the command changes `accumulation`
+        or sets `total_batch_size`.
         """
         then, command = self._record_of(saved), self.command
         now = Record(checkpoint=command.checkpoint, command=command.options)
@@ -215,14 +224,14 @@ class Run:
         return now
 
     def _repeats_accumulation(self, saved: Saved) -> bool:
-        """Whether `accumulation` comes from the run's own config.yaml, which has it as fitted."""
+        """Whether `accumulation` is just the adjusted value from the run's own config.yaml."""
         if saved.folder is None or "accumulation" in self.cfg.typed:
             return False
         is_own = saved.folder.with_name("config.yaml") in self.cfg.files
         return is_own and self.cfg.accumulation == saved.accumulation
 
     def _fit_batch(self) -> int:
-        """Set `accumulation` for the total batch size that the run should have, and return that."""
+        """Sets `cfg.accumulation` to match the requested total batch size. Returns that size."""
         cfg = self.cfg
         data.fit_accumulation(cfg)
         given = cfg.accumulation
@@ -243,14 +252,14 @@ class Run:
         return total
 
     def _read_weights(self, then: Record, now: Record, with_checkpoint: bool) -> None:
-        """Fill in `weights` of both records."""
+        """Fills in `then.weights` and `now.weights` with the digests of the initial weights."""
         keys = ["init", *self.kinds.weights]
         options = training_options(self.cfg)
         asked = {key: options[key] for key in keys if key in options}
         if with_checkpoint and self.command.checkpoint != "latest":
             asked["checkpoint"] = self.command.checkpoint
         now.weights = with_digests(asked, self.kinds.locate, self.checkpoints.folder)
-        # Versions up to 6f41629 recorded none, and those up to 0.13 not mvdiff's frozen parts
+        # Versions up to 6f41629 recorded no digests, and up to 0.13 none for mvdiff's frozen parts
         unknown = [key for key in keys if key in then.options and key not in then.weights]
         stored = {key: then.options[key] for key in unknown}
         stored = with_digests(stored, self.kinds.locate, self.checkpoints.folder)
@@ -259,8 +268,9 @@ class Run:
     # ------------------------------------------------------------------------------ what it does
 
     def steps_per_epoch(self, today: int) -> int:
-        """The steps of an epoch: as when the run began, so that its schedule stays the same.
-        today: those of a pass over the data, at `samples_a_step`.
+        """Returns the steps per epoch. A resumed run keeps its value, so its schedule is unchanged.
+
+        today: the steps in one pass over the current data, at the batch size `samples_a_step`.
         """
         steps = self._requested.steps_per_epoch = self._stored.steps_per_epoch or today
         if steps != today:
@@ -270,30 +280,36 @@ class Run:
         return steps
 
     def class_mode(self) -> str:
-        """For `RunData.prepare_classes`: "varied" in a new run, else as when the run began. A
-        script that does not ask for it keeps "fixed".
+        """Returns the mode for `RunData.prepare_classes`, see `Record.class_mode`.
+
+        A new run uses "varied", or "fixed" if the script never calls this method. A resumed run
+        keeps its mode.
         """
         if not self.resumed_folder:
             self._requested.class_mode = "varied"
         return self._requested.class_mode
 
     def protected(self, outputs: Sequence[str]) -> list[str]:
-        """`Record.protected`: these outputs in a new run, else as when the run began."""
+        """Sets and returns `Record.protected`: `outputs` in a new run, else the stored list."""
         self._requested.protected = list(self._stored.protected if self.resumed_folder else outputs)
         return self._requested.protected
 
     @property
     def protected_outputs(self) -> list[str]:
-        """What `protected` has returned."""
+        """The list that `protected` has returned."""
         return self._requested.protected
 
     def decide(self, length: int, samples: int | None = None) -> int:
-        """Say what the command does with the workspace, and return the step at which it ends.
-        ValueError if it is refused. length: steps of the schedule. samples: of the training set.
+        """Decides and logs whether the run is new, resumed or extended. Returns the step to end at.
+
+        Raises ValueError if the command is rejected.
+
+        length: the number of steps in the schedule.
+        samples: the size of the training set.
         """
         cfg, saved, then, now = self.cfg, self.saved, self._stored, self._requested
         is_file = saved is not None and not (saved.resumes and saved.folder)
-        if saved and saved.resumes and is_file:  # train.py has read an official training file
+        if saved and saved.resumes and is_file:  # train.py loaded an official trainer's checkpoint
             self._step, self._start_kind = saved.step, "elsewhere"
         as_asked = {"accumulation": now.options["accumulation"]}
         now.options = training_options(cfg, self.kinds.free) | as_asked  # as completed by train.py
@@ -338,7 +354,9 @@ class Run:
         return self._step if decision.is_finished else last_step
 
     def _warn_without_config(self, decision: Decision) -> None:
-        """Where `_keep_recipe` does not refuse: for a run of 0.14 or earlier, or from elsewhere."""
+        """Warns if omitting --config changes options, in the cases where `_keep_recipe` does not
+        raise: runs of version 0.14 or earlier, and checkpoints from another workspace.
+        """
         if self.cfg.files or self._stored.has_config is False or not decision.changes_options:
             return
         changed = {it.key for it in decision.differences if it.key in self._stored.options}
@@ -352,15 +370,15 @@ class Run:
             self.log.text(f"WARNING: {fault}: unless that is intended, {remedy}")
 
     def _complete_record(self, then: Record, now: Record) -> None:
-        """Give the record of the checkpoints to come what it inherits."""
+        """Completes the record `now`, which future checkpoints store, with values from `then`."""
         now.stride = data.samples_a_step(self.cfg)
-        if then.stride:  # go on behind the samples that were read
+        if then.stride:  # continue after the samples that were already read
             read = (self._step + then.shift) * then.stride
             now.shift = math.ceil(read / now.stride) - self._step
         now.changed_at = then.changed_at if self.decision.action == "resume" else self._step
 
         if self.is_new:
-            # The same command must find its own `init` here, also if another run is continued
+            # Record this command's `init`, even when continuing another run, so a rerun matches it
             given = {key: pair for key, pair in now.weights.items() if pair[0] is not None}
             now.weights = now.weights | then.weights | given
             origin = json.dumps([then.name, self._step, now.command, now.weights], sort_keys=True)
@@ -378,7 +396,7 @@ class Run:
 
     def restore(self, state: TrainState) -> int:
         """Load `saved` into the state, and return its step."""
-        saved, self.saved = self.saved, None  # its tensors are parts of files
+        saved, self.saved = self.saved, None  # drop the reference to its memory-mapped tensors
         if saved and not self.is_new:
             is_early = saved.about.get("format", 1) < 5
             self._requested.stores_settings = self._stored.stores_settings and not is_early
@@ -392,18 +410,19 @@ class Run:
         return self.checkpoints.restore(saved, state)
 
     def compare(self, model: nn.Module, sets: Mapping[str, rank_check.Names]) -> None:
-        """End all ranks with one line if they differ in data or initial weights. No sample is read,
-        and a single process does nothing.
+        """Raises a one-line ValueError on all ranks if their data or initial weights differ.
 
-        Call it once: after all data sets are opened, after `restore`, and before `dist.parallel`,
-        which gives every rank the weights of the first. A model that will be sharded is compared
-        just before that instead, with its initial weights; `restore` may then follow.
+        Reads no samples, and does nothing in a single process.
 
-        model: the network. Put it into an nn.ModuleDict with others that are loaded from files.
-        sets: for every training, replay and held-out set, {the option that names it: the names of
-        its samples}, as in {"data.datasets.0": ..., "val.root": ...}. Names are str or bytes, in
-        the order of use, and relative to the set's root, whose path may differ between nodes. They
-        may be in anything that has a length and can be iterated twice, such as `UserSet.names`.
+        Call this once: after all data sets are opened, after `restore`, and before `dist.parallel`,
+        which broadcasts rank 0's weights. For a model that will be sharded, call it just before
+        sharding instead, with the initial weights; `restore` may then follow.
+
+        model: the network. If other networks are loaded from files too, pass an nn.ModuleDict.
+        sets: {option: sample names} for every training, replay and validation set, as in
+        {"data.datasets.0": ..., "val.root": ...}. Names are str or bytes, in the order of use, and
+        relative to the set's root, whose path may differ between nodes. Any collection that has a
+        length and can be iterated twice will do, such as `UserSet.names`.
         """
         weights = self.saved.weights if self.saved else model.state_dict()
         rank_check.compare_inputs(
@@ -411,8 +430,10 @@ class Run:
         )
 
     def data_steps(self, last_step: int) -> tuple[int, int]:
-        """The first and the last step for `data.plan`, which counts a step's samples as they are
-        now. They differ from the run's own only if that number has changed, or with `overfit`.
+        """Returns the first and the last step to pass to `data.plan`.
+
+        `data.plan` assumes that all steps had the current total batch size. The result differs from
+        the run's step numbers only if that size has changed, or with `overfit`.
         """
         if data.overfits(self.cfg):
             return 0, 1
@@ -421,17 +442,18 @@ class Run:
     # ------------------------------------------------------------------------------ the workspace
 
     def start(self, state: TrainState, last_step: int, parts: Parts | None = None) -> None:
-        """Take the workspace, set aside what does not belong to this run, and record the launch.
-        parts: how the log's table divides the model; by default into its top-level modules.
+        """Locks the workspace, backs up files that do not belong to this run, and logs the launch.
+
+        parts: how to divide the model in the logged parameter table; default: top-level modules.
         """
         code = self._code | source.of_data(source_files())
         if dist.is_main():
             self.log.early_lines[:0] = launch_log.describe(self._hosts)
             self._tell_changed_code(code)
-        if "SLURM_JOB_ID" in os.environ:  # job.sh looks there for progress
+        if "SLURM_JOB_ID" in os.environ:  # job.sh checks this folder for progress
             self.log.text(f"workspace: {self.log.folder.resolve()}")
-        if self.is_new and dist.is_main():  # before its initial weights may be set aside
-            # A run that is continued here knows where its other networks came from
+        if self.is_new and dist.is_main():  # do this before a backup may move the initial weights
+            # A run continued from elsewhere has already recorded the origin of its other networks
             others = parts.others.values() if parts and not self.resumed_folder else ()
             start = self._restored, self.kinds.locate
             state.provenance = provenance.of_new_run(state.model, others, *start)
@@ -453,19 +475,19 @@ class Run:
             self.log.text(warning)
         if self.cfg.get("compile") not in (None, False, "off"):
             watch.allow_compiling()
-        # What it started from may have been moved, so the same command must find a checkpoint
+        # The backup may have moved the initial weights. Save now, so the same command can resume
         if dist.gather(self.earlier)[0] and self.is_new:
             self.checkpoints.save(self._step, state, interim=True)
 
     def _warn_if_unfinished(self, weights: Any) -> None:
-        """If initial weights are from a run that has steps left, as after a stop signal."""
+        """Warns if the initial `weights` come from an unfinished run, as after a stop signal."""
         if not isinstance(weights, str):
             return
         path = Path(weights)
         found = find_checkpoint(path.parent if path.is_file() else weights)
         if not found or (path.is_file() and path.parent != found[0]):
             return
-        with suppress(Exception):  # it has no record, or a damaged one, which raises anything
+        with suppress(Exception):  # a missing or damaged record can raise any exception
             newest = max(found[0].glob("*_optimizer.pt"))
             step = int(newest.stem.partition("_")[0])
             length = load_torch(newest)["record"]["length"]
@@ -480,7 +502,7 @@ class Run:
             self.log.text(line)
 
     def _keep_code(self, code: source.Code, last_step: int) -> dict[str, Any] | None:
-        """Returns the launch's line in the workspace; None if the disk is full."""
+        """Archives the code. Returns this launch's launches.jsonl entry; None on a full disk."""
         entry = {"time": time.strftime("%F %T"), "first_step": self._step, "last_step": last_step}
         entry["id"] = uuid.uuid4().hex[:8]
         with self.log.writing():
@@ -498,7 +520,7 @@ class Run:
         last_kept = None if self.is_new else self._step
         self.earlier = self.checkpoints.set_aside_after(last_kept)
         has_logs = (workspace / "metrics.jsonl").exists()
-        if self.is_new and self._step and has_logs:  # they would pass for this run's first steps
+        if self.is_new and self._step and has_logs:  # old logs would look like this run's start
             self.earlier = self.earlier or backups.next_folder(workspace)
         if self.earlier:
             backups.move_logs(self.earlier, last_kept)
@@ -519,26 +541,28 @@ class Run:
 
 
 def _replace_recipe(cfg: config.Config, new: config.Config) -> None:
-    """`config.parse` gives a repeated `checkpoint=none` the recipe of the workspace's run. If the
-    command starts over instead, take the options in which that of a new run differs.
+    """Updates `cfg` with the options in which `new`, the config of a new run, differs.
+
+    When a command with `checkpoint=none` is repeated, `config.parse` assumes that it resumes, and
+    applies the preset of the workspace's run. This undoes that if the command starts over instead.
     """
     parsed = config.flatten(cfg.as_parsed or {}, cfg.free_sections)
     for key, value in config.flatten(new, cfg.free_sections).items():
         if key != "workspace" and value != parsed.get(key):
             config.assign(cfg, key, value, cfg.free_sections)
-    object.__setattr__(cfg, "given", new.given[:-1])  # the last one is its empty workspace
+    object.__setattr__(cfg, "given", new.given[:-1])  # the last entry is the dummy workspace
     object.__setattr__(cfg, "kept", ())
 
 
 def _scripts() -> list[dict[str, Any]]:
-    """The globals of the file that creates the `Run`, and of the program, which may be another."""
+    """Returns the globals of the file that creates the `Run`, and of `__main__` (may differ)."""
     frames = (frame for frame, _ in traceback.walk_stack(sys._getframe(1)))
     caller = next(frame for frame in frames if frame.f_code.co_name != "__init__")
     return [caller.f_globals, vars(sys.modules["__main__"])]
 
 
 def _began_with_file(record: Record) -> bool:
-    """Whether the last starting point that a command has named is a file of weights."""
+    """Whether the run's last explicit `checkpoint` option named a file of weights."""
     name, _ = record.weights.get("checkpoint", (None, ""))
     return name == record.checkpoint
 

@@ -24,7 +24,7 @@ from importlib.util import spec_from_file_location
 from pathlib import Path
 from typing import Any
 
-if __spec__ is None or not __spec__.parent:  # a script: import from the folder above
+if __spec__ is None or not __spec__.parent:  # run as a script: import from the parent folder
     sys.path[0] = str(Path(__file__).resolve().parents[1])
     __package__ = Path(__file__).resolve().parent.name
     __spec__ = spec_from_file_location(f"{__package__}.source", __file__)
@@ -38,7 +38,7 @@ Code = dict[str, bytes]  # the content of source files, by names such as lbm/los
 LAUNCHES = "source/launches.jsonl"  # in a workspace
 _ARCHIVES = "source/" + 12 * "[0-9a-f]" + ".zip"
 _STANDARD_LIBRARY = Path(sysconfig.get_path("stdlib")).resolve()
-_SHOWN = 8  # files that a line names
+_SHOWN = 8  # maximum number of files listed in a message
 _FOLDERS = ("lbm", "stereo", "moge", "pi3", "mvdiff", "synth")
 
 
@@ -50,8 +50,10 @@ class _Private(bytes):
 
 
 def of_scripts(scripts: Iterable[Mapping[str, Any]]) -> Code:
-    """Some scripts, given by their globals, and all of common/ and of the trainers' folders that
-    they use. Nothing else of a host project is taken, as it may be private.
+    """Returns the source of `scripts`, of all of common/, and of the trainer folders they use.
+
+    scripts: the globals of each script. No other file of a host project is included, as it may be
+    private.
     """
     folders: set[Path | None] = {Path(__file__).resolve().parent}
     paths = {}
@@ -70,7 +72,10 @@ def of_scripts(scripts: Iterable[Mapping[str, Any]]) -> Code:
 
 
 def of_data(files: Iterable[Path]) -> Code:
-    """The files of a user's data sets, as data/NAME.py; namesakes keep their folders."""
+    """Returns the source of a user's data set files, under the names data/NAME.py.
+
+    If a name is already taken, it is prefixed with parent folders until it is unique.
+    """
     paths = {}
     for path in files:
         if _is_ignored(path.resolve()):
@@ -106,7 +111,10 @@ def _imported_files(script: Mapping[str, Any]) -> Iterator[Path]:
 
 
 def _own_folder_of(file: Path) -> Path | None:
-    """The folder of this project that a file is in. A renamed one is known by its __init__.py."""
+    """Returns the project folder that contains `file`, or None.
+
+    A renamed folder is recognized by its __init__.py.
+    """
     for folder in file.parents[:2]:
         if folder.parent == ROOT and folder.name in _FOLDERS:
             return folder
@@ -117,7 +125,7 @@ def _own_folder_of(file: Path) -> Path | None:
 
 
 def _is_ignored(file: Path) -> bool:
-    """Whether git ignores a file. In a repository that git cannot be asked about, it may."""
+    """Whether git ignores `file`. Also true if `file` is in a repository but the check fails."""
     if not any(os.path.exists(folder / ".git") for folder in file.parents):
         return False
     code = None
@@ -135,7 +143,10 @@ def _is_public(file: Path) -> bool:
 
 
 def _python_files(place: Path) -> Iterator[Path]:
-    """Folders without Python files are not searched further: they may hold data, or workspaces."""
+    """Yields the Python files under `place`.
+
+    Does not descend below folders without Python files, which may hold data or workspaces.
+    """
     for folder, inner, names in os.walk(place):
         found = [name for name in names if name.endswith(".py") and not name.startswith(".")]
         inner[:] = [name for name in inner if found and not name.startswith(".")]
@@ -145,7 +156,7 @@ def _python_files(place: Path) -> Iterator[Path]:
 def _read(paths: dict[str, Path]) -> Code:
     code = {}
     for name, path in paths.items():
-        with suppress(OSError):  # such as a broken link, which no launch can have run
+        with suppress(OSError):  # such as a broken link, which cannot be code that was run
             content = path.read_bytes().replace(b"\r\n", b"\n")
             code[name] = content if _is_public(path) else _Private(content)
     return code
@@ -155,8 +166,9 @@ def _read(paths: dict[str, Path]) -> Code:
 
 
 def keep(code: Code, workspace: Path, launch: dict[str, Any]) -> None:
-    """Store the code, unless the workspace has it already, and add a line to its list of launches.
-    launch: that line, with "first_step" and "last_step".
+    """Archives `code` in the workspace, unless it is already there, and records the launch.
+
+    launch: the entry to append to launches.jsonl. It must have "first_step" and "last_step".
     """
     archive = _archive_of(code, workspace)
     if not archive.exists():
@@ -173,7 +185,7 @@ def keep(code: Code, workspace: Path, launch: dict[str, Any]) -> None:
 
 
 def _write_private(path: Path, content: bytes) -> None:
-    """Write a file that only its owner can read, at any moment."""
+    """Writes a file that only its owner can read, even while it is being written."""
     path.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=path.parent) as folder:
         new = Path(folder, path.name)
@@ -183,7 +195,7 @@ def _write_private(path: Path, content: bytes) -> None:
 
 
 def launches_of(workspace: Path) -> list[dict[str, Any]]:
-    """The lines of `keep`, the oldest first. Runs of versions up to 0.9 have none."""
+    """Returns the entries of launches.jsonl, oldest first. Runs of versions up to 0.9 have none."""
     launches = []
     with suppress(OSError):
         for line in (workspace / LAUNCHES).read_bytes().splitlines():
@@ -195,13 +207,14 @@ def launches_of(workspace: Path) -> list[dict[str, Any]]:
 
 
 def kept_files(workspace: Path) -> list[Path]:
-    """What `keep` has written. The user may have files of their own in that folder."""
+    """Returns the files that `keep` has written, but not the user's files in the same folder."""
     return [*workspace.glob(LAUNCHES), *sorted(workspace.glob(_ARCHIVES))]
 
 
 def describe_change(code: Code, workspace: Path, step: int) -> str | None:
-    """A line with the files that have changed since a run trained a step. None if there are none,
-    or the run has not kept its code.
+    """Returns a log line that lists the source files changed since the run trained `step`.
+
+    Returns None if nothing has changed, or if the run did not archive its code.
     """
     archive = _trained_with(workspace, step)
     if archive is None or archive == _archive_of(code, workspace):
@@ -224,7 +237,10 @@ def _archive_of(code: Code, workspace: Path) -> Path:
 
 
 def _trained_with(workspace: Path, step: int | None = None) -> Path | None:
-    """The archive of the last launch that set out to train a step; None: any step."""
+    """Returns the code archive of the last launch whose planned steps include `step`.
+
+    With `step` None, any launch that had steps to train counts.
+    """
     for launch in reversed(launches_of(workspace)):
         steps = range(launch["first_step"] + 1, launch["last_step"] + 1)
         if steps and (step is None or step in steps):
@@ -236,7 +252,7 @@ def _unpack(archive: Path) -> Code:
     try:
         with zipfile.ZipFile(archive) as file:
             return {name: file.read(name) for name in file.namelist()}
-    except Exception as error:  # a damaged archive raises anything
+    except Exception as error:  # a damaged archive can raise any exception
         raise ValueError(f"{archive} is missing or damaged ({error})") from None
 
 

@@ -1,5 +1,5 @@
-"""What all trainers do with held-out samples: score them, show some, keep the weights that do best
-on them, and report at the end what the training has gained.
+"""Validation for all trainers: computes metrics, draws samples, keeps the best weights, and reports
+at the end how much the run has improved the model.
 
     validation = Validation(cfg, state, checkpoints, MEASURES, own=samples, score=score)
     validation.start(step, last_step)
@@ -42,7 +42,7 @@ from .training.replay import Open, reference_set
 from .weights import fit_weights, read_tensors
 from .zoo.lora import A
 
-BLENDS = 4  # to try: mostly the first or the second one is enough
+BLENDS = 4  # maximum number of weight interpolations to try; one or two are usually enough
 _NO_SCORE = (
     "validation produced no metric: no validation sample has usable labels, or the network's "
     "output is not finite. See the warnings above, and check those samples with tools/data.py "
@@ -52,14 +52,19 @@ _NO_SCORE = (
 
 @dataclass
 class Validation:
-    """own: the validation samples, of any form that `score` takes. score(samples, drawn): the
-    result of the weights as they are, with pictures of so many samples.
+    """Runs the validation of a training run, and keeps best.pt and progress.json up to date.
 
-    For a run that starts from weights also: reference, which samples of the kind that the weights
-    were trained on are scored (`val.keep`), as `reference_set` takes it; and baseline, the name of
-    a method without training and a function that scores it. columns: what a sample's pictures show,
-    scaled to `height`; the first `given` of them are the same every time. labels(): a digest of
-    the held-out files as they are now, "" if it is unknown.
+    own: the validation samples, in any form that `score` accepts.
+    score(samples, drawn): evaluates the current weights, and returns images for `drawn` samples.
+    columns: the captions of a sample's images, which are scaled to `height`. The first `given`
+        columns do not depend on the weights.
+    labels(): returns a digest of the current validation files, or "" if it is unknown.
+
+    Only used by runs that start from trained weights:
+
+    reference: the last arguments of `reference_set`. It selects samples like those on which the
+        initial weights were trained (`val.keep`), to measure forgetting.
+    baseline: the name of a method that needs no training, and a function that evaluates it.
     """
 
     cfg: Any
@@ -77,29 +82,29 @@ class Validation:
     note: str = ""  # for log.txt: how the validation differs from eval.py's defaults
     refinement: Refinement | None = None
     labels: Callable[[], str] = str
-    noun: str = "sample"  # what the table calls one
-    source: tuple[str, str] = Report.source  # and those of `Result.sources`
+    noun: str = "sample"  # the word for one sample in the results table
+    source: tuple[str, str] = Report.source  # the table's words for `Result.sources`
 
     def __post_init__(self) -> None:
         self.sets = {"own": self.own}
         self.log = self.state.log
-        self.model = self.state.ema or self.state.model  # what is scored and kept
+        self.model = self.state.ema or self.state.model  # the model to validate and save as best.pt
         self.path = self.log.folder / "progress.json"
         val = self.cfg.val
-        free = ["drawn", "first", "keep_within"]  # these change no score
-        free += ["keep"] if val.keep == "auto" else []  # as the run began
+        free = ["drawn", "first", "keep_within"]  # options that do not affect the scores
+        free += ["keep"] if val.keep == "auto" else []  # "auto" stays as when the run started
         options = {key: value for key, value in val.items() if key not in free}
         self.progress = Progress(self.measures, val.keep_within, self.cfg.patience, options)
         self.progress.run = self.checkpoints.run.name
         self.last_step = 0  # set by `start`
         self._can_draw = True
         self._unscored: set[str] = set()  # names of sets without usable labels
-        self._is_confirmed = True  # the stored scores are known to be of today's samples
-        self._is_relabelled = False  # they are known to be of other files
+        self._is_confirmed = True  # the stored scores are known to match the current samples
+        self._is_relabelled = False  # the validation files have changed since the stored scores
 
     @property
     def ended(self) -> bool:
-        """Whether nothing better has been found for so long that the run ends."""
+        """Whether the run stops early, because the score has not improved for too long."""
         return self.progress.ended
 
     @property
@@ -107,11 +112,11 @@ class Validation:
         return self.progress.best
 
     def is_due(self, step: int) -> bool:
-        """Whether one follows this step. It hears no stop signal, so the run is saved before it."""
+        """Whether validation is due after `step`. It ignores stop signals, so save before it."""
         return due(step, self.cfg.validate_every)
 
     def start(self, step: int, last_step: int) -> None:
-        """Take up earlier scores; score the first weights, or a step that missed its turn."""
+        """Loads stored scores. Validates the initial weights, or `step` if that was missed."""
         self.last_step = last_step
         self.checkpoints.wait()
         progress = self.progress
@@ -134,24 +139,25 @@ class Validation:
                 self._score_baseline()
             try:
                 initial = self.refinement.initial() if self.refinement else {}
-            except FileNotFoundError:  # resumed at step 0, and the run has warned of its `init`
+            except FileNotFoundError:  # resumed at step 0, and `init` is gone; the run has warned
                 initial = self.state.inference
             progress.initial = dict(initial)
         match_best(self.checkpoints, progress, step)
-        if not self._has_same_options:  # now, as progress.json is about to name today's
+        if not self._has_same_options:  # check now, before progress.json gets the new options
             self._compare_labels()
             self._confirm_scores(step)
         missed = self.is_due(step) or step == last_step
         if begins or (step and missed and step not in progress.scores):
             self.run(step)
         if self.ended and step == self.checkpoints.run.changed_at:
-            progress.waited = progress.patience - 1  # a changed training gets its chance
+            # After a config change, validate once more before stopping early
+            progress.waited = progress.patience - 1
         if stored:
             self.save()
         self._log_best(step)
 
     def _log_best(self, step: int, beside: dict[str, float] | None = None) -> None:
-        """Log the deciding score of the weights that are kept, see `Logger.best`."""
+        """Logs the primary metric of the best weights, see `Logger.best`."""
         scores = {}
         if self.best is not None:
             scores[self.measures[0].name] = self.progress.score(self.best, "own")
@@ -165,16 +171,16 @@ class Validation:
 
     @contextmanager
     def _evaluating(self, path: Path | None = None) -> Iterator[None]:
-        """The model in eval mode, with the weights of a file. Afterwards it has its own again."""
+        """Puts the model in eval mode, with the weights in `path` if given. Restores both after."""
         own = self._weights() if path else {}
         training = [module for module in self.model.modules() if module.training]
         try:
             if path:
                 self._load(path)
             dist.gather(None)  # see `dist.optional`
-            broadcast_buffers(self.model)  # the scores are those of the weights that are saved
+            broadcast_buffers(self.model)  # so that all ranks evaluate the weights that are saved
             self.model.eval()
-            # As in eval.py. A run of an earlier version keeps the precision of its stored scores
+            # No TF32, as in eval.py. Runs of earlier versions keep the precision of their scores
             with without_tf32() if self.checkpoints.run.first_format >= 7 else nullcontext():
                 yield
         finally:
@@ -184,7 +190,7 @@ class Validation:
                 value.copy_(own[name])
 
     def _shards(self) -> dict[str, Tensor]:
-        """The model's tensors; with FSDP, this rank's parts of them."""
+        """Returns the model's state dict; with FSDP, this rank's shards of its tensors."""
         tensors: dict[str, Any] = self.model.state_dict()
         return {name: it.to_local() if dist.is_split(it) else it for name, it in tensors.items()}
 
@@ -193,13 +199,13 @@ class Validation:
         return {name: value.to("cpu", copy=True) for name, value in self._shards().items()}
 
     def _load(self, path: Path) -> None:
-        """Give the model the weights in a file, which only the first rank's machine may have."""
+        """Loads the weights in `path` into the model. Only rank 0 needs access to the file."""
         weights = dist.from_first(read_tensors(path)[0] if dist.is_main() else {})
         fit_weights(self.model, weights, origin=str(path))
 
     @contextmanager
     def _optional(self, tell_reason: Callable[[str], None]) -> Iterator[None]:
-        """`dist.optional`, also for a sharded model, whose forward pass is a collective."""
+        """Like `dist.optional`, but also safe with FSDP, where the forward pass is a collective."""
 
         def meet(*_: object) -> None:
             dist.gather(None)
@@ -213,7 +219,7 @@ class Validation:
         return lambda reason: self.log.text(f"WARNING: could not finish {what}: {reason}")
 
     def _score(self, path: Path | None = None) -> dict[str, Result]:
-        """The results of the model's weights, or of those in a file."""
+        """Evaluates the current weights, or the weights in `path`. Returns {set name: result}."""
         with self._evaluating(path):
             results = {"own": self._score_and_draw()}
             if "reference" in self.sets:
@@ -225,7 +231,7 @@ class Validation:
         return results
 
     def _score_and_draw(self) -> Result:
-        """The result of the own samples; without pictures, if it fails only with them."""
+        """Evaluates the validation samples. If drawing fails, evaluates again without images."""
         reasons: list[str] = []
         drawn: list[Result] = []
         if self.cfg.val.drawn and self._can_draw:
@@ -240,7 +246,7 @@ class Validation:
         return result
 
     def _compare_labels(self) -> None:
-        """Before a validation: note whether the held-out files have changed since the last one."""
+        """Notes whether the validation files have changed since the previous validation."""
         progress = self.progress
         labels = dist.gather(self.labels() if dist.is_main() else "")[0]
         if labels and progress.labels not in ("", labels):
@@ -249,9 +255,11 @@ class Validation:
         progress.labels = labels or progress.labels
 
     def _confirm_scores(self, step: int) -> None:
-        """Once after a resume, before new scores meet the stored ones: score the best weights
-        again. If they score otherwise, or the held-out files have changed, the stored scores are
-        set aside, and the first and the best weights get new ones.
+        """Checks that the stored scores are still comparable, by re-evaluating the best weights.
+
+        This runs once after a resume, before new scores are compared with stored ones. If the score
+        or the validation files have changed, the stored scores are moved to a backup, and the
+        initial and the best weights are evaluated again.
         """
         if self._is_confirmed:
             return
@@ -284,17 +292,20 @@ class Validation:
             match_settings(self.checkpoints, self.state.inference)
 
     def _is_same(self, step: float, results: dict[str, Result]) -> bool:
-        """Whether these results of a step are of the samples that its stored scores are of."""
+        """Whether `results` come from the same samples as the stored scores of `step`."""
         progress = self.progress
         if progress.scored_on:
             return progress.scored_on == names_digest(results) and progress.repeats(step, results)
-        # Of an earlier version, whose metrics may have been rounded otherwise
+        # The scores are from an earlier version, which may have rounded its metrics differently
         has_same_count = progress.count["own"] in (0, len(results["own"].samples))
         looks_alike = self._has_same_options and math.isfinite(progress.score(step, "own"))
         return has_same_count and (looks_alike or progress.repeats(step, results))
 
     def _show(self, step: float, own: Result) -> None:
-        """Print the deciding score of a step that has been added. log.txt gets all of them."""
+        """Prints the primary metric of `step`, writes all metrics to log.txt, and draws samples.
+
+        The step must already have been added to `progress`.
+        """
         first = self.measures[0]
         where = f"{step}/{self.last_step}" if isinstance(step, int) else label(step)
         way = "unrefined " if self.state.inference.get("refine") else ""
@@ -305,8 +316,8 @@ class Validation:
         self.draw(step, own.pictures, own.names)
 
     def run(self, step: int) -> None:
-        """Score the weights of a step, log their scores, and keep them if they are the best."""
-        if isinstance(step, float):  # as released versions took a blend
+        """Validates the current weights, logs the scores, and saves them to best.pt if best."""
+        if isinstance(step, float):  # released versions passed an interpolation factor here
             return self.run_blend(step)
         with self.log.timed("validation"):
             self._compare_labels()
@@ -334,8 +345,9 @@ class Validation:
                 self.log.text(f"WARNING: {fault}, and is left out: run tools/data.py check on it")
 
     def run_blend(self, share: float) -> None:
-        """Score weights that lie a share of the way from the first to the last ones, see `blend`,
-        and keep them if they are the best.
+        """Validates interpolated weights (see `blend`), and saves them if they are the best.
+
+        share: the interpolation factor, from 0 (initial weights) to 1 (final weights).
         """
         with self.log.timed("validation"):
             self._confirm_scores(0)
@@ -354,20 +366,25 @@ class Validation:
         self._log_best(step, charts)
 
     def _keep(self, place: dict, *names: str) -> None:
-        """Write the model's weights under these names. place: their step, and a blend's share."""
+        """Writes the model's weights to the files `names`.
+
+        place: metadata to store: "step", and for interpolated weights also "share".
+        """
         about = self.state.about | place
         about |= {"run": self.progress.run} if self.progress.run else {}
         write_weights(self.checkpoints, self.model, about, *names)
 
     def save(self, verdict: str = "") -> None:
-        """Write progress.json, after the weights that it names."""
+        """Writes progress.json, after the pending writes of the weights that it refers to."""
         if dist.is_main():
             text = self.progress.content(verdict).encode()
             self.checkpoints.write("progress.json", write_whole, self.path, [text])
 
     def finish(self, step: int) -> None:
-        """After the last step: where the last weights have lost too much on the reference, try some
-        between the first and the last ones; then report what was gained.
+        """Reports the run's results. Call this after the last step.
+
+        If the final weights have become too much worse on the reference set, this first tries
+        interpolating between the initial and the final weights.
         """
         progress = self.progress
         if self.state.guard.stopping or progress.last_scored < 0:
@@ -376,7 +393,7 @@ class Validation:
         self._confirm_scores(step)
         if progress.last_scored not in progress.scores:  # the samples have changed
             self.run(step)
-        if self.ended:  # where no checkpoint was due
+        if self.ended:  # an early stop may fall on a step without a checkpoint
             self.checkpoints.save(step, self.state)
         last = progress.steps[-1]
         self.checkpoints.wait()
@@ -399,7 +416,7 @@ class Validation:
             self.report(last)
 
     def _settings_in_words(self) -> tuple[str, str, str]:
-        """Those of the initial weights, of the validation, and of the result."""
+        """Describes the inference settings of (initial weights, validation, final weights)."""
         if not self.refinement:
             return "", "", ""
         describe = self.refinement.describe
@@ -408,13 +425,16 @@ class Validation:
         return initial, describe({**final, **self.refinement.validated}), describe(final)
 
     def _needs_final_evaluation(self) -> bool:
-        """Whether infer.py will run the result otherwise than the validation has."""
+        """Whether the final inference settings differ from those of the validation, or the initial
+        weights use refinement.
+        """
         _, validated, final = self._settings_in_words()
         return bool(self.progress.initial.get("refine")) or validated != final
 
     def _evaluate_final(self, refinement: Refinement, step: int) -> None:
-        """Score the first and the best weights as infer.py will run the result. If they refine,
-        store in best.pt whether that still helps.
+        """Evaluates the initial and the best weights with the settings that infer.py will use.
+
+        If these settings include refinement, stores in best.pt whether refinement still helps.
         """
         progress = self.progress
         paths = find_files(self.checkpoints, progress, step).paths
@@ -436,7 +456,8 @@ class Validation:
                 found.baseline = means_of([refinement.baseline()], self.measures)["alone"]
             if found.refine and progress.initial.get("refine"):
                 found.choose(self.measures, refinement.deciding)
-            found.refine = progress.compared.get("refine", found.refine)  # an earlier version's
+            # Keep the choice that an earlier version has stored
+            found.refine = progress.compared.get("refine", found.refine)
             is_scored = self.measures[0].name in best["alone"]
             progress.compared = dist.gather(asdict(found) if is_scored else {})[0]
             self.log.detail(f"final evaluation: {found.describe(self.measures)}")
@@ -446,9 +467,10 @@ class Validation:
             match_settings(self.checkpoints, self.state.inference | chosen)
 
     def blend(self, last_step: int) -> None:
-        """Score weights nearer and nearer to the first, until they have lost no more on the
-        reference than is allowed: on the way, a model mostly gains the new before it forgets the
-        old (Wortsman et al. 2021, arXiv 2109.01903).
+        """Interpolates from the final towards the initial weights, until forgetting is acceptable.
+
+        Forgetting is measured on the reference set. Along this line, a model usually learns the new
+        data before it forgets the old (Wortsman et al. 2021, arXiv 2109.01903).
         """
         last = self._weights()
         self._load(self.checkpoints.folder / "start.pt")
@@ -456,21 +478,21 @@ class Validation:
         share: float = 1.0
         lost = self.progress.lost(last_step)
         for _ in range(BLENDS):
-            # Near the first weights, what is lost grows with the square of the way
+            # Near the initial weights, forgetting is roughly quadratic in the interpolation factor
             share *= 0.95 * math.sqrt(self.progress.allowed / lost)
             for name, value in self._shards().items():
                 value.copy_(last[name])
-                # Of LoRA's product B A, which begins with 0, only B changes in proportion
+                # LoRA: B starts at 0, so interpolating only B scales the product B A linearly
                 if value.is_floating_point() and not name.endswith(A):
                     value.copy_(first[name] + share * (last[name] - first[name]))
-            if share not in self.progress.scores:  # of an earlier start
+            if share not in self.progress.scores:  # an earlier launch may have evaluated it
                 self.run_blend(share)
             if not self.progress.forgets(share):
                 return
             lost = self.progress.lost(share)
 
     def report(self, last: int) -> None:
-        """Print the run's time, its table and its verdict, and draw the picture."""
+        """Prints the run's duration, results table and verdict, and logs a before/after image."""
         progress = self.progress
         refines = bool(self.state.inference.get("refine"))
         initial, validated, final = self._settings_in_words()
@@ -481,7 +503,7 @@ class Validation:
             report.unscored = describe(progress.initial), describe(self.state.inference)
         if undefined := [row.measure.title for row in report.own if math.isnan(row.after)]:
             self.log.detail(f"metrics not available for this data or model: {', '.join(undefined)}")
-        if self.note and not report.compared:  # which has scored as eval.py does by default
+        if self.note and not report.compared:  # a final evaluation uses eval.py's defaults
             self.log.detail(self.note)
         if self.ended:
             validations = plural(progress.patience, "validation")
@@ -505,7 +527,10 @@ class Validation:
     def draw(
         self, step: float, own: dict[int, list[np.ndarray]], names: dict[int, str] | None = None
     ) -> None:
-        """Show the same samples at every validation, a row each. own, names: those of this rank."""
+        """Logs an image with one row per sample. Every validation shows the same samples.
+
+        own, names: the images and the names of this rank's samples, by sample index.
+        """
         names = names or {}
         named = {number: (names.get(number, ""), row) for number, row in own.items()}
         found = {number: row for part in dist.gather(named) for number, row in part.items()}
@@ -514,30 +539,30 @@ class Validation:
         rows = [found[number] for number in sorted(found)]
         captions = [*self.columns[: self.given]]
         captions += [f"{name}\n{label(step)}" for name in self.columns[self.given :]]
-        share = self.given / len(captions) or 1.0  # `compare` cuts the sheet behind these columns
+        share = self.given / len(captions) or 1.0  # `compare` crops the sheet after these columns
         with self.log.drawing():
             sheet = sample_sheet(rows, captions, self.height, self.error_limit, share)
             self.log.image(*self.place(step), sheet)
 
     def place(self, step: float) -> tuple[int, str]:
-        """The step and the name of the samples' picture."""
+        """Returns the (step, tag) under which the image of the samples is logged."""
         if isinstance(step, int):
             return step, "val/samples"
         return self.last_step, f"val/samples_{100 * step:.0f}_percent"
 
     def compare(self, steps: list[float]) -> np.ndarray | None:
-        """The samples as found at these steps, side by side; None where the pictures are gone."""
+        """Joins the sample images of `steps` side by side. Returns None if an image is missing."""
         sheets = []
         for step in steps:
             number, name = self.place(step)
             path = self.log.folder / "vis" / f"step_{number:08d}" / f"{name.replace('/', '_')}.png"
             try:
                 sheets.append(read_image(path))
-            except (OSError, ValueError):  # also if a full disk has cut it short
+            except (OSError, ValueError):  # missing, or truncated by a full disk
                 return None
         if len({sheet.shape[1] for sheet in sheets}) > 1:  # an earlier version drew other columns
             return None
-        # With another `val.drawn` there are more rows, or fewer: the first ones are the same
+        # If `val.drawn` has changed, the sheets differ in height, but their first rows match
         height = min(map(len, sheets))
         start = (sheets[0].shape[1] + GAP) * self.given // len(self.columns)
         parts = [sheets[0][:height]]
@@ -547,7 +572,10 @@ class Validation:
 
 
 def check_outcome(state: TrainState, validation: Validation | NoValidation) -> None:
-    """Once a run has written its files: Failure on all ranks if it had no loss or no score."""
+    """Raises Failure on all ranks if the loss was always 0, or no validation score was finite.
+
+    Call this after the run has written its files.
+    """
     if state.guard.stopping:
         return
     if dist.gather(state.log.has_only_zero_loss())[0]:
@@ -562,19 +590,22 @@ def check_outcome(state: TrainState, validation: Validation | NoValidation) -> N
 
 
 def chosen(count: int, drawn: int) -> list[int]:
-    """Places of so many of `count` samples, from all over them, the first ones always the same."""
+    """Returns `drawn` random indices below `count`. A larger `drawn` keeps the first indices."""
     return np.random.default_rng(0).permutation(count)[:drawn].tolist()
 
 
 def broadcast_buffers(model: nn.Module) -> None:
-    """Give all ranks the first one's buffers, which are saved: batch statistics differ by rank."""
+    """Broadcasts the buffers of rank 0, which are the saved ones. Batch statistics vary by rank."""
     if dist.world_size() > 1:
         for buffer in model.buffers():
             torch.distributed.broadcast(buffer, 0)
 
 
 def write_weights(checkpoints: Checkpoints, model: nn.Module, about: dict, *names: str) -> None:
-    """Write a model's weights and `about` them, under these names. All ranks call it."""
+    """Writes the model's weights and the metadata `about` to the files `names`.
+
+    All ranks must call this.
+    """
     checkpoints.wait()
     value = snapshot({"model": model.state_dict()} | about)
     if not dist.is_main():

@@ -1,8 +1,8 @@
-"""For a folder that was copied, with `common` beside it, into a package of another project.
+"""Supports copying a trainer's folder, together with `common`, into a package of another project.
 
-The folders say `from common import X`, which tells a reader where X comes from. In a package such
-as `third_party.lbm` that must mean `third_party.common`: the project may have a `common` of its
-own. So these imports are rewritten while the folder's modules load, as setup.py does for the wheel.
+The trainers write `from common import X`, which shows a reader where X comes from. In a package
+such as `third_party.lbm`, that has to mean `third_party.common`, because the host project may have
+its own `common`. So these imports are rewritten at load time, as setup.py does for the wheel.
 """
 
 import ast
@@ -39,7 +39,10 @@ class ImportBeside(ast.NodeTransformer):
 
 
 class CopiedLoader(machinery.SourceFileLoader):
-    """Keeps no bytecode: the same file may also run as a script, with its imports unchanged."""
+    """Rewrites imports at load time.
+
+    It caches no rewritten bytecode, as the same file may also run as a script, unchanged.
+    """
 
     def get_code(self, fullname: str) -> CodeType | None:
         text = self.get_data(self.path)
@@ -50,8 +53,11 @@ class CopiedLoader(machinery.SourceFileLoader):
 
 
 def use_common_beside(package: str) -> None:
-    """Load the modules of a package so, unless `common` already means this very folder."""
-    if "common" in sys.modules:  # imported before sys.path became what it is now
+    """Makes the modules of `package` import the `common` that is next to it.
+
+    Does nothing if the top-level name `common` already refers to this folder.
+    """
+    if "common" in sys.modules:  # it may have been imported with a different sys.path
         origin = getattr(sys.modules["common"], "__file__", None)
     else:
         origin = getattr(util.find_spec("common"), "origin", None)

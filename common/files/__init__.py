@@ -1,5 +1,6 @@
-"""Reading and writing files: storage at the bottom, one module for each format above it.
-Of the other subfolders, it imports runtime/.
+"""File reading and writing: a storage layer, and one module per file format on top of it.
+
+This package depends on runtime/ and on no other subfolder.
 """
 
 from pathlib import Path

@@ -1,7 +1,7 @@
-"""Caching what is parsed from a file or listed in a folder, until that changes.
+"""Caches parsed files and folder listings until the file or folder changes.
 
-Every cache that is keyed by a path uses `until_changed`. It checks the file at each call, except
-in a training, which checks it once: a sample must cost no further file calls.
+Every cache that is keyed by a path uses `until_changed`. It checks the file on every call. During a
+training run it checks only once, so that loading a sample needs no extra file system calls.
 """
 
 import os
@@ -21,15 +21,15 @@ _SETTLED = 2.0  # seconds: within this time, a file can change again and keep it
 
 
 class _Stamp(NamedTuple):
-    version: Hashable  # None: there is no such file
+    version: Hashable  # None if the file does not exist
     changed: float = 0.0  # the time of its last change
 
 
 class _Entry(NamedTuple):
     value: Any
     stamps: list[_Stamp]
-    contents: list[int | None] | None  # hashes, if the stamps were too recent to tell
-    checked_by: object  # the training that need not check it again
+    contents: list[int | None] | None  # content hashes, if the stamps were too recent to rely on
+    checked_by: object  # token of the training run that has already checked this entry
 
 
 def until_changed(
@@ -37,8 +37,9 @@ def until_changed(
     files: Callable[..., Iterable[str | Path]] = lambda path, *_: [path],
     size: int | None = 64,
 ) -> Callable[..., _T]:
-    """Cache the latest `size` results of `read(path, *arguments)`. Callers must not modify them.
-    files(path, *arguments): the files and folders that a result depends on.
+    """Caches the latest `size` results of `read(path, *arguments)`. Callers must not modify them.
+
+    files(path, *arguments): returns the files and folders whose change invalidates a result.
     """
     slot_of = lru_cache(maxsize=size)(lambda *arguments: [None])
 
@@ -58,7 +59,8 @@ def until_changed(
         contents = [_hash_of(it) for it in paths] if needs_contents else None
         is_current = entry and (entry.stamps, entry.contents) == (stamps, contents)
         value = entry.value if entry and is_current else read(path, *arguments)
-        if any(stamp.version for stamp in stamps):  # else the disk may be gone only for a moment
+        # Do not cache if all files are missing: the disk may be only briefly unavailable
+        if any(stamp.version for stamp in stamps):
             token = training.token if training else None
             slot[0] = _Entry(value, stamps, contents if is_recent else None, token)
         return value
@@ -73,7 +75,7 @@ def _stamp_of(path: str | Path) -> _Stamp:
         return _Stamp(packed.version)
     try:
         status = os.stat(path)
-    except OSError:  # `read` reports it in its own words
+    except OSError:  # `read` will raise its own error
         return _Stamp(None)
     version = status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
     return _Stamp(version, status.st_mtime)

@@ -1,7 +1,7 @@
-"""Calibration files as sections of named numbers, and the choice among their cameras.
+"""Parses calibration files into sections of named numbers, and selects among their cameras.
 
-YAML and JSON have a section for each mapping. In other text, as of KITTI, Middlebury, ZED and
-RealSense, one begins with a title, or where a key comes again.
+In YAML and JSON, each mapping is a section. In other text formats (KITTI, Middlebury, ZED,
+RealSense), a new section starts at a title or at a repeated key.
 """
 
 import re
@@ -13,13 +13,13 @@ import yaml
 
 from .cells import UNIT, fields_of, is_number, words_of
 
-# Other names of the same, in small letters and digits
+# {alias: canonical key}, in lowercase letters and digits
 NAMES = {"ppx": "cx", "ppy": "cy", "flx": "fx", "fly": "fy", "w": "width", "h": "height"}
 NAMES |= {"imagewidth": "width", "imageheight": "height", "b": "baseline", "baselinem": "baseline"}
 NAMES |= {"projectionmatrix": "p", "intrinsics": "k", "cameramatrix": "k"}
 NAMES |= dict.fromkeys(("d", "coeffs", "distcoeffs", "distortioncoefficients"), "distortion")
 NAMES |= dict.fromkeys(("srect02", "imagesize", "resolution"), "size")
-# The headings in a file of a ZED camera end in these: width, height
+# {suffix of a section heading in a ZED calibration file: (width, height)}
 ZED = {
     "2K": (2208, 1242),
     "FHD1200": (1920, 1200),
@@ -28,19 +28,22 @@ ZED = {
     "SVGA": (960, 600),
     "VGA": (672, 376),
 }
-# What else a file says of a camera, in words: its name, and its kind of lens
+# Keys whose text values describe a camera, such as its name or lens type
 DESCRIBING = re.compile("name|topic|frameid|stream|sensor|type|model")
 
 
 class Section(NamedTuple):
-    """A part of a file that has each key once."""
+    """A part of a calibration file in which each key occurs once."""
 
     name: str
     fields: dict[str, list[float]]  # see `key_of`
 
 
 def sections_in(text: str) -> list[Section]:
-    """The sections of a file, in its order. ValueError for XML, whose tags hide numbers."""
+    """Returns the sections of a calibration file, in file order.
+
+    Raises ValueError for XML, whose numbers cannot be parsed out of the tags.
+    """
     if re.match(r"\s*<", text) and re.search(r"[\d.]</", text):
         raise ValueError("XML is not supported: save it as YAML or JSON, e.g. with cv2.FileStorage")
     with suppress(RecursionError):
@@ -51,8 +54,10 @@ def sections_in(text: str) -> list[Section]:
 
 
 def entries_in(text: str) -> list[tuple[str | None, str]]:
-    """(place, "key: value") of each scalar of YAML or JSON, or (None, line) of any other text. A
-    place is how the names of the sections at and below it start; None if a file does not tell.
+    """Returns (prefix, "key: value") for each scalar in YAML or JSON, or else (None, line) pairs.
+
+    `prefix` starts the names of the section that contains the scalar and of its subsections. It is
+    None if the section is ambiguous.
     """
     entries = [it for node in _documents(text) for it in _entries_below(node, "", set())]
     lines = (re.sub(r"(#|//).*|[\"']", "", line) for line in text.splitlines())
@@ -60,8 +65,8 @@ def entries_in(text: str) -> list[tuple[str | None, str]]:
 
 
 def _documents(text: str) -> list[yaml.Node]:
-    """The nodes of YAML or JSON, for which no objects are constructed; none of other text."""
-    text = text.replace("%YAML:1.0", "").replace("\t", " ")  # OpenCV's header is none
+    """Parses YAML or JSON into nodes, without constructing objects. Returns [] for other text."""
+    text = text.replace("%YAML:1.0", "").replace("\t", " ")  # OpenCV's header is not valid YAML
     with suppress(yaml.YAMLError, RecursionError):
         return list(yaml.compose_all(text, getattr(yaml, "CSafeLoader", yaml.SafeLoader)))
     return []
@@ -82,7 +87,7 @@ def _entries_below(node: yaml.Node, place: str, seen: set[int]) -> Iterator[tupl
 
 
 def sections_of(fields: Iterable[tuple[str, list[float]]]) -> list[Section]:
-    """The sections of a flat list of names with numbers."""
+    """Groups a flat list of (name, numbers) into sections."""
     sections = [Section("", {})]
     for name, numbers in fields:
         key = key_of(name)
@@ -98,7 +103,7 @@ def sections_of(fields: Iterable[tuple[str, list[float]]]) -> list[Section]:
 
 
 def sections_below(node: yaml.Node, name: str, seen: set[int]) -> list[Section]:
-    """The sections of a node of YAML, each before those inside it, and named by its path."""
+    """Returns the sections under a YAML node, parents first, each named by its key path."""
     if id(node) in seen or isinstance(node, yaml.ScalarNode):
         return []
     seen.add(id(node))
@@ -125,7 +130,7 @@ def sections_below(node: yaml.Node, name: str, seen: set[int]) -> list[Section]:
 
 
 def numbers_below(node: yaml.Node, depth: int = 3) -> list[float]:
-    """The numbers of a scalar, of rows, or of a matrix with its `data`; none of anything else."""
+    """Returns the numbers in a scalar, a nested list, or a matrix with a `data` key; else []."""
     if isinstance(node, yaml.ScalarNode):
         if is_number(node.value):
             return [float(node.value)]
@@ -140,12 +145,15 @@ def numbers_below(node: yaml.Node, depth: int = 3) -> list[float]:
     if isinstance(node, yaml.MappingNode):
         items = [value for key, value in node.value if key.value == "data"]
     else:
-        items = node.value[:16]  # no matrix here has more
+        items = node.value[:16]  # no calibration matrix has more than 16 entries
     return [number for item in items for number in numbers_below(item, depth - 1)]
 
 
 def key_of(name: str) -> str:
-    """A name in small letters and digits, without its unit and what is before a dot (Camera.fx)."""
+    """Normalizes a field name to its canonical key in lowercase letters and digits.
+
+    Drops the unit and any dotted prefix, so that "Camera.fx" becomes "fx".
+    """
     words = [word for word in name.lower().rpartition(".")[2].split() if not UNIT.fullmatch(word)]
     key = " ".join(re.sub(r"[\W_]", "", word) for word in words)
     return NAMES.get(key, key or "k")
@@ -170,7 +178,10 @@ def is_left(section: Section) -> bool:
 
 
 def by_name(cameras: list[Section], name: str) -> list[Section]:
-    """The cameras that are called so, or else whose names contain it. ValueError for none."""
+    """Returns the cameras called `name`, or else those whose names contain it. Ignores case.
+
+    Raises ValueError if no camera matches.
+    """
     same = [camera for camera in cameras if camera.name.lower() == name.lower()]
     similar = [camera for camera in cameras if name.lower() in camera.name.lower()]
     if not similar:
@@ -179,7 +190,10 @@ def by_name(cameras: list[Section], name: str) -> list[Section]:
 
 
 def by_size(cameras: list[Section], size: tuple[int, int]) -> list[Section]:
-    """The cameras for images of a size (width, height), else for its aspect ratio, else all."""
+    """Returns the cameras calibrated for `size` (width, height).
+
+    Falls back to the cameras with the same aspect ratio, and then to all cameras.
+    """
     same, similar = [], []
     for camera in cameras:
         width, height = named_size(camera) or (0, 1)
@@ -191,7 +205,7 @@ def by_size(cameras: list[Section], size: tuple[int, int]) -> list[Section]:
 
 
 def ambiguous(cameras: list[Section]) -> str:
-    """The message for cameras among which nothing decides."""
+    """Returns the error message for several cameras that match equally well."""
     found = f"{len(cameras)} cameras match these images: {listed(cameras)}"
     return f"{found}: choose one with the option `camera`, as in --camera NAME"
 
@@ -201,6 +215,6 @@ def listed(cameras: list[Section]) -> str:
 
 
 def numbered(cameras: list[Section]) -> list[Section]:
-    """The cameras, with their number in the file as the name of those that have none."""
+    """Returns the cameras, with each unnamed one named after its position in the file."""
     names = [camera.name or f"number {i + 1}" for i, camera in enumerate(cameras)]
     return [camera._replace(name=name) for camera, name in zip(cameras, names, strict=True)]

@@ -1,4 +1,4 @@
-"""The pinhole camera of some images, from a calibration file that may describe a whole rig."""
+"""Reads pinhole intrinsics from a calibration file, which may describe a multi-camera rig."""
 
 import re
 from collections.abc import Sequence
@@ -16,45 +16,48 @@ from .disk import blame, tell_once
 from .images import image_size
 from .lenses import check_lens
 
-COUNTS = (4, 8, 9, 12, 16)  # of numbers: fx fy cx cy, with distortion; K; P; K as 4 x 4
+# Valid numbers of values: fx fy cx cy; the same with distortion; K; P; K as 4 x 4
+COUNTS = (4, 8, 9, 12, 16)
 COEFFICIENTS = ("k1", "k2", "p1", "p2", "k3", "k4", "k5", "k6")
 SCALARS = ("fx", "fy", "cx", "cy", *COEFFICIENTS, "width", "height", "depthscale")
 # The part of a key that tells the cameras of a rig apart: fx_color, fx_d, K_02
 WORDS = r"colou?r|rgb|depth(?!scale)|infrared|left|right|(?<=^[fc][xy])(d|ir)$|(?<=^[kp]\d)d$"
-OF_DEPTH = re.compile(r"depth|infra|\btof\b|\b(d|ir)\b")  # in the name of a camera
+OF_DEPTH = re.compile(r"depth|infra|\btof\b|\b(d|ir)\b")  # matches the name of a depth sensor
 OF_COLOUR = re.compile("colou?r|rgb")
 FISHEYE = re.compile(r"equidistant|fisheye|kannala|\b(omni|equi|ds|eucm)\b", re.IGNORECASE)
 
 
 def pinhole(fx: float, fy: float, cx: float, cy: float) -> np.ndarray:
-    """The matrix (3, 3) of a camera."""
+    """Returns the intrinsic matrix K (3, 3)."""
     return np.array([[fx, 0, cx], [0, fy, cy], [0, 0, 1]], np.float64)
 
 
-# From the centre of the first pixel, where K is 0, to the corner of the image
+# Adding this to K moves the origin from the centre of the first pixel to the image corner
 HALF = np.array([[0, 0, 0.5], [0, 0, 0.5], [0, 0, 0]])
 
 
 def scale_camera(K: np.ndarray, old: Sequence[int], new: Sequence[int]) -> np.ndarray:
-    """K (3, 3) of images of a (width, height), for the same images in another."""
+    """Returns K (3, 3) for images resized from `old` to `new`, both (width, height)."""
     return np.diag([*np.divide(new, old), 1]) @ (K + HALF) - HALF
 
 
 def normalised(K: np.ndarray, shape: tuple[int, ...]) -> np.ndarray:
-    """K (3, 3) in units of the width and height of images (H, W, ...)."""
+    """Returns K (3, 3) normalized by the image width and height. shape: (H, W, ...)."""
     return (K + HALF) / [[shape[1]], [shape[0]], [1]]
 
 
 class Camera(NamedTuple):
     K: np.ndarray  # (3, 3) in pixels
     distortion: np.ndarray  # (n,) coefficients of OpenCV: k1, k2, p1, p2, k3 ...
-    size: tuple[int, int] | None = None  # width, height of the images that it is for
-    depth_scale: float | None = None  # units of depth in a metre
+    size: tuple[int, int] | None = None  # (width, height) of the calibrated images
+    depth_scale: float | None = None  # depth units per metre
 
 
 def read_camera(path: str | Path, image: Path | None = None, name: str | None = None) -> Camera:
-    """The camera in a text, YAML or JSON file: by names, as fx fy cx cy (k1 k2 ...), or as a
-    matrix. Of several, the one of this name, or the one that fits this image: see `choose`.
+    """Reads a camera from a text, YAML or JSON file.
+
+    The file may hold named values, the numbers fx fy cx cy (k1 k2 ...), or a matrix. If it has
+    several cameras, `name` and `image` select one: see `choose`.
     """
     text, sections, cameras, warning = _parse(path)
     with blame(path):
@@ -63,7 +66,7 @@ def read_camera(path: str | Path, image: Path | None = None, name: str | None = 
             chosen = choose(cameras, image, name)
             warning = check_lens(text, sections, cameras, chosen)
         camera = camera_of(chosen, path)
-    if warning:  # once for the files of all frames
+    if warning:  # warn once for all per-frame files
         files = Path(path).with_name(re.sub(r"\d+", "*", Path(path).name))
         tell_once(f"WARNING: {files}: {warning}")
     if len({matrix_key(other) for other in cameras}) > 1:
@@ -85,7 +88,7 @@ def _parse(path: str | Path) -> tuple[str, list[Section], list[Section], str]:
 
 
 def read_intrinsics(path: str | Path) -> np.ndarray:
-    """K (3, 3) float64 of `read_camera`. ValueError where the pictures are distorted."""
+    """Returns K (3, 3) float64 from `read_camera`. Raises ValueError if there is distortion."""
     camera = read_camera(path)
     if camera.distortion.any():
         raise ValueError(f"{path}: the camera has lens distortion: undistort the images first")
@@ -93,8 +96,10 @@ def read_intrinsics(path: str | Path) -> np.ndarray:
 
 
 def choose(cameras: list[Section], image: Path | None, name: str | None) -> Section:
-    """The camera that has taken an image, by what the file says of each: no depth sensor; made for
-    the image's size; called colour; the left one. ValueError where different ones remain.
+    """Selects the camera that took `image`, among those that match `name` if it is given.
+
+    Prefers, in this order: not a depth sensor; calibrated for the image size; named as a colour
+    camera; the left camera. Raises ValueError if cameras with different intrinsics remain.
     """
     if name:
         cameras = by_name(cameras, name)
@@ -103,7 +108,7 @@ def choose(cameras: list[Section], image: Path | None, name: str | None) -> Sect
         cameras = by_size(cameras, image_size(image))
     cameras = [each for each in cameras if OF_COLOUR.search(each.name.lower())] or cameras
     cameras = list(filter(is_left, cameras)) or cameras
-    # Where K and P of a camera are for one size, the images are taken to be raw, as they mostly are
+    # If both a camera's K and its rectified P remain, assume raw images, which are more common
     names = {each.name for each in cameras}
     cameras = [each for each in cameras if each.name not in {f"{it} rectified" for it in names}]
     if len(set(map(matrix_key, cameras))) > 1:
@@ -117,9 +122,9 @@ def is_of_depth(camera: Section) -> bool:
 
 
 def matrix_key(camera: Section) -> tuple:
-    """What cameras have in common that give the same K and distortion."""
+    """Returns a key that is equal for cameras with the same K and distortion."""
     numbers = camera.fields.get("k", [])
-    if len(numbers) == 12:  # P, whose last column is the camera's place
+    if len(numbers) == 12:  # P: drop its last column, the translation
         numbers = np.reshape(numbers, (3, 4))[:, :3].ravel().tolist()
     others = [camera.fields.get(key, []) for key in ("fx", "fy", "cx", "cy", "distortion")]
     return tuple(number for part in [numbers, *others] for number in part if number)
@@ -132,7 +137,7 @@ def cameras_in(sections: list[Section]) -> list[Section]:
     """A section for each camera, with the keys of SCALARS, "k", "distortion" and "size"."""
     parts = [part for section in sections for part in split_by_camera(section)]
     is_camera = lambda part: not {"fx", "k", "p"}.isdisjoint(part.fields)
-    if not any(map(is_camera, parts)):  # four numbers may have any name, but are weak evidence
+    if not any(map(is_camera, parts)):  # last resort: accept fx fy cx cy under any key
         for part in parts:
             if "four" in part.fields:
                 part.fields["k"] = part.fields["four"]
@@ -140,7 +145,7 @@ def cameras_in(sections: list[Section]) -> list[Section]:
     others = [part for part in parts if not is_camera(part)]
     cameras = []
     for camera, (name, _) in zip(found, numbered(found), strict=True):
-        # What is said around a camera holds for it, the nearest first; but not of other cameras
+        # Inherit the fields of related sections, except other cameras. The nearest section wins
         around = [part for part in others if belongs_to(part, camera, len(found))]
         around.sort(key=lambda part: -len(part.name))
         fields = {}
@@ -159,7 +164,7 @@ def cameras_in(sections: list[Section]) -> list[Section]:
 
 
 def belongs_to(part: Section, camera: Section, cameras: int) -> bool:
-    """Whether a section without a camera describes this one, of so many."""
+    """Whether the non-camera section `part` describes `camera`. cameras: their total number."""
     if re.search(r"\broi\b", part.name) or (is_of_depth(part) and not is_of_depth(camera)):
         return False
     parent = camera.name.rpartition(" ")[0]
@@ -170,7 +175,7 @@ def belongs_to(part: Section, camera: Section, cameras: int) -> bool:
 
 
 def split_by_camera(section: Section) -> list[Section]:
-    """A section whose keys name their cameras, as fx_color and K_02 do, as one for each."""
+    """Splits a section into one per camera, by the camera tags in keys such as fx_color or K_02."""
     parts: dict[str, dict[str, list[float]]] = {}
     for key, numbers in section.fields.items():
         key = "srect02" if key == "size" and "prect02" in section.fields else key  # see NAMES
@@ -178,7 +183,7 @@ def split_by_camera(section: Section) -> list[Section]:
         rest = key.replace(tag[0], "", 1) if tag else key
         role = role_of(NAMES.get(rest, rest), numbers)
         label = tag[0] if tag else ""
-        if role == "k" and role in parts.get(label, {}):  # another matrix, known by its key alone
+        if role == "k" and role in parts.get(label, {}):  # a second matrix: label it by its key
             label = key
         if role:
             parts.setdefault(label, {}).setdefault(role, numbers)
@@ -186,12 +191,12 @@ def split_by_camera(section: Section) -> list[Section]:
 
 
 def role_of(key: str, numbers: list[float]) -> str | None:
-    """What numbers are to a camera, by their key or by their form; None: nothing."""
+    """Returns the camera field that `numbers` represent, by `key` or by their form; or None."""
     if len(numbers) == 1:
         key = {"mx": "cx", "my": "cy"}.get(key, key)  # ScanNet
         key = re.sub(".*(width|height)$", r"\1", key) if "sensor" not in key else key
         return key if key in SCALARS else None
-    if key.partition(" ")[0] in SCALARS[:4]:  # with a value beside it, such as its error
+    if key.partition(" ")[0] in SCALARS[:4]:  # a scalar with an extra value, such as its error
         return key.partition(" ")[0]
     if is_matrix(numbers):
         return "p" if len(numbers) == 12 or re.search("new|optimal|rect", key) else "k"
@@ -205,7 +210,7 @@ def role_of(key: str, numbers: list[float]) -> str | None:
 
 
 def is_matrix(numbers: Sequence[float]) -> bool:
-    """Whether 9, 12 or 16 numbers begin with K in pixels, by rows or by columns."""
+    """Whether `numbers` (9, 12 or 16, row- or column-major) contain K in pixels at the top left."""
     if len(numbers) not in (9, 12, 16):
         return False
     K = np.reshape(numbers, (4 if len(numbers) == 16 else 3, -1))[:3, :3]
@@ -214,14 +219,14 @@ def is_matrix(numbers: Sequence[float]) -> bool:
 
 
 def camera_of(section: Section, path: str | Path) -> Camera:
-    """The camera of one of `cameras_in`. ValueError where its numbers are none."""
+    """Builds a Camera from a section of `cameras_in`. Raises ValueError if it is invalid."""
     fields = section.fields
     distortion = [fields.get(name, [0])[0] for name in COEFFICIENTS]
     numbers = np.array(fields.get("k", []))
     if "fx" in fields:
         fields = {"fy": fields["fx"], "cx": [np.nan], "cy": [np.nan]} | fields
         K = pinhole(*(fields[name][0] for name in ("fx", "fy", "cx", "cy")))
-    # Nine may also be fx, fy, cx, cy and five coefficients, as TUM lists them
+    # Nine numbers may also be fx, fy, cx, cy and five distortion coefficients, as in TUM
     elif len(numbers) in (4, 8) or (len(numbers) == 9 and numbers[3] != 0):
         K = pinhole(*numbers[:4])
         if (abs(numbers[6:8]) >= 10).any():  # p1 and p2 of a real lens are far below 1
@@ -233,7 +238,7 @@ def camera_of(section: Section, path: str | Path) -> Camera:
         K = matrix_of(numbers, has_centre, f"{path}: the camera matrix values")[:3, :3].copy()
     else:
         raise ValueError(f"a camera matrix needs 3 x 3 values or fx fy cx cy, got {len(numbers)}")
-    K[[0, 1], [0, 1]] = abs(K[[0, 1], [0, 1]])  # negative where y points up: the same camera
+    K[[0, 1], [0, 1]] = abs(K[[0, 1], [0, 1]])  # y-up conventions store a negative focal length
     if not (np.isfinite(K).all() and min(K[0, 0], K[1, 1]) >= 10):
         raise ValueError(f"not a camera matrix in pixel units: {K.tolist()}")
     if abs(K[1, 0]) > 1e-3 * K[1, 1] or (abs(K[2, :2]) > 1e-3).any():
@@ -246,11 +251,11 @@ def camera_of(section: Section, path: str | Path) -> Camera:
     if not any(distortion):
         distortion = fields.get("distortion", [0])
     if any(distortion):
-        if FISHEYE.search(section.name):  # by its title alone
+        if FISHEYE.search(section.name):  # judged by the section's name alone
             remedy = "undistort the images first, and use the undistorted intrinsics"
             raise ValueError(f"the camera '{section.name}' has a fisheye lens: {remedy}")
         count = next((count for count in (4, 5, 8, 12) if count >= len(distortion)), 14)
-        distortion = [*distortion, *[0] * count][:count]  # as many as OpenCV takes
+        distortion = [*distortion, *[0] * count][:count]  # a length that OpenCV accepts
     scale = fields.get("depthscale", [0])[0]
     size = named_size(Section(section.name, fields))
     return Camera(K, np.array(distortion, float), size, float(scale) if scale > 0 else None)

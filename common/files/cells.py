@@ -1,4 +1,4 @@
-"""Text as cells, words and numbers, whatever its separator, decimal sign and quotes."""
+"""Splits text into cells, words and numbers, with any separator, decimal mark and quoting."""
 
 import csv
 import re
@@ -14,11 +14,11 @@ from .disk import tell_once
 THOUSANDS = re.compile(r"[-+]?[1-9]\d?\d?(,\d{3})+(\.\d*)?")  # 1,320.5
 DOTTED = re.compile(r"[-+]?[1-9]\d?\d?(\.\d{3})+(,\d*)?")  # 1.320,5
 NUMBER = re.compile(r"[-+]?(\d+[.,]?\d*|[.,]\d+)(e[-+]?\d+)?|[-+]?(nan|inf)", re.IGNORECASE)
-COMMENT = re.compile(r"(^|\s)#(?!N/A|[A-Z/0]+[!?]).*")  # not the errors of spreadsheets
+COMMENT = re.compile(r"(^|\s)#(?!N/A|[A-Z/0]+[!?]).*")  # except spreadsheet errors such as #N/A
 UNIT = re.compile(r"\W*(px|pixels?|[cmk]?m|[mun]?s|deg|rad|frames?)?\W*", re.IGNORECASE)
-_FORMULA = re.compile(r"'*\s*[-+=@]")  # to a spreadsheet; or text that looks like an escaped one
+_FORMULA = re.compile(r"'*\s*[-+=@]")  # the start of a spreadsheet formula, escaped or not
 
-Rows = dict[int, list[str]]  # cells by the number of the line
+Rows = dict[int, list[str]]  # {line number: cells}
 
 
 def fields_of(text: str) -> list[tuple[str, list[float]]]:
@@ -44,9 +44,13 @@ def fields_of(text: str) -> list[tuple[str, list[float]]]:
 
 
 def read_numbers(path: str | Path, counts: Sequence[int]) -> np.ndarray:
-    """All numbers of a file; those of lines without words, where only they have such a count."""
+    """Returns all numbers in a file.
+
+    If their count is not in `counts`, but that of the purely numeric lines is, returns only the
+    numbers on those lines.
+    """
     text = storage.read_text(path)
-    with suppress(ValueError):  # most files have nothing else: a third of the time
+    with suppress(ValueError):  # 3x faster, and most files hold only numbers
         return np.array(text.split(), float)
     lines = words_of(text)
     every = [float(word) for words in lines for word in words if is_number(word)]
@@ -55,7 +59,7 @@ def read_numbers(path: str | Path, counts: Sequence[int]) -> np.ndarray:
 
 
 def words_of(text: str) -> list[list[str]]:
-    """The words of each line of text, YAML or JSON, without the signs between them."""
+    """Returns the words on each line of plain text, YAML or JSON, without the punctuation."""
     text = re.sub(r'!!\S+|"?\b(rows|cols|dt)"? *: *\w+|"?\bdata"? *:', " ", text)
     text = re.sub(r"[\[\](){};=:]|,+(?=[\s\"a-z])|^\s*- ", " ", text, flags=re.M | re.I)
     text = text.replace("null", "nan")
@@ -71,8 +75,11 @@ def is_number(cell: str) -> bool:
 
 
 def split(text: str, separators: str) -> Rows:
-    """The cells of a text, by the separator that gives the most numbers, with decimal points."""
-    lines = text.replace("−", "-").split("\n")  # as typeset
+    """Splits `text` into cells, using whichever of `separators` yields the most numbers.
+
+    Numbers are rewritten with a decimal point and without thousands separators.
+    """
+    lines = text.replace("−", "-").split("\n")  # the Unicode minus sign
     sample = list(filter(str.strip, lines))[:50]
     separator = max(separators, key=lambda separator: count_numbers(cells_of(sample, separator)))
     rows = cells_of(lines, separator)
@@ -96,7 +103,11 @@ def split(text: str, separators: str) -> Rows:
 
 
 def count_numbers(rows: Rows) -> int:
-    """How many cells are numbers; none where the cells are padded, and so some are separators."""
+    """Counts the numeric cells.
+
+    Returns 0 if an inner cell is a lone "," or ";": the text was then split at its padding instead
+    of its separator.
+    """
     if any(cell in (",", ";") for cells in rows.values() for cell in cells[1:-1]):
         return 0
     cells = [cell for cells in rows.values() for cell in cells]
@@ -104,7 +115,7 @@ def count_numbers(rows: Rows) -> int:
 
 
 def has_dots_for_thousands(rows: Rows) -> bool:
-    """Whether some cell has a comma that can only be a decimal one, and all dots fit thousands."""
+    """Whether some comma must be a decimal mark, and every dot can be a thousands separator."""
     cells = [cell for cells in rows.values() for cell in cells]
     numbers = [cell for cell in cells if NUMBER.fullmatch(cell) or DOTTED.fullmatch(cell)]
     commas = [number for number in numbers if re.search(r",\d", number)]
@@ -113,7 +124,7 @@ def has_dots_for_thousands(rows: Rows) -> bool:
 
 
 def cells_of(lines: list[str], separator: str) -> Rows:
-    """The cells of the lines that hold any."""
+    """Splits `lines` into cells, skipping comments and empty lines."""
     lines = [COMMENT.sub("", line) for line in lines]
     lines = [line if line.strip(",; \t") else "" for line in lines]  # empty rows of a spreadsheet
     if separator == " ":
@@ -124,7 +135,7 @@ def cells_of(lines: list[str], separator: str) -> Rows:
 
 
 def escaped(text: str) -> str:
-    """Text for a CSV cell, with an apostrophe in front if a spreadsheet would run it."""
+    """Prefixes `text` with an apostrophe if a spreadsheet would run the CSV cell as a formula."""
     return f"'{text}" if _FORMULA.match(text) else text
 
 
@@ -137,7 +148,10 @@ def numbers_in(rows: Rows) -> list[str]:
 
 
 def matrix_of(numbers: np.ndarray, fits: Callable, name: str) -> np.ndarray:
-    """The matrix of 9, 12 or 16 numbers, row by row, or column by column where only that fits."""
+    """Reshapes 9, 12 or 16 numbers into a matrix.
+
+    The order is row-major, unless only the column-major matrix satisfies `fits`.
+    """
     rows = 4 if len(numbers) == 16 else 3
     matrix, turned = numbers.reshape(rows, -1), numbers.reshape(-1, rows).T
     if fits(matrix) or not fits(turned):

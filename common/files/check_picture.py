@@ -1,4 +1,4 @@
-"""The layout of check.png: captioned images under their samples' names, below a legend."""
+"""Layout of check.png: a legend, then each sample's name above its captioned images."""
 
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -14,7 +14,7 @@ _BAR = 120  # pixels, the width of a colour bar
 
 
 class Scale(NamedTuple):
-    """A line of the legend: what `colorize` shows, from blue (low) to red (high)."""
+    """A legend entry with a colour bar of `colorize`, from blue (low) to red (high)."""
 
     title: str
     low: str
@@ -23,8 +23,9 @@ class Scale(NamedTuple):
 
 
 def captioned(images: Sequence[tuple[str, np.ndarray]], height: int) -> np.ndarray:
-    """(caption, image (H, W, 3) uint8) side by side, scaled to `height`. A caption may have several
-    lines, and is never cut off.
+    """Scales the images to `height` and places them side by side, each below its caption.
+
+    images: (caption, image (H, W, 3) uint8). A caption may have several lines and is never cut off.
     """
     lines = max(caption.count("\n") for caption, _ in images) + 1
     cells = []
@@ -36,7 +37,7 @@ def captioned(images: Sequence[tuple[str, np.ndarray]], height: int) -> np.ndarr
 
 
 def named(name: str, *rows: np.ndarray) -> np.ndarray:
-    """The rows of a sample under its name. A long name loses its beginning."""
+    """Stacks a sample's `rows` below the title `name`. A long name is truncated at the start."""
     room = max(400, *(row.shape[1] for row in rows))
     while text_width(name, _TITLE_FONT) > room:
         name = "..." + name[4:]
@@ -46,7 +47,7 @@ def named(name: str, *rows: np.ndarray) -> np.ndarray:
 
 
 def sheet(samples: Sequence[np.ndarray], columns: int, legend: Sequence[str | Scale]) -> np.ndarray:
-    """`named` samples in rows, below the lines of a legend."""
+    """Arranges the `samples` (images from `named`) in a grid below the `legend`."""
     lines = [_text(line) if isinstance(line, str) else _scale(line) for line in legend]
     rows = [side_by_side(samples[at : at + columns], 20) for at in range(0, len(samples), columns)]
     return stacked([stacked(lines), *rows], 12)

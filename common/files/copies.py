@@ -1,8 +1,8 @@
-"""What a derived copy of a data set was made from, and whether that has changed since.
+"""Records the source of a derived copy of a data set, and detects when that source changes.
 
-A command takes a `snapshot` of its source before it reads it, and `save`s that with the copy.
-`storage.open_root` calls `check`, which warns of an outdated copy and prints the command that
-renews it. A copy without a record, or without its source, is used as it is.
+A command takes a `snapshot` of the source before reading it, and stores the snapshot in the copy
+with `save`. `storage.open_root` calls `check`, which warns if the copy is outdated and prints the
+command that updates it. A copy whose record or source is missing is used unchecked.
 """
 
 import hashlib
@@ -23,22 +23,23 @@ from .lines import home
 from .outputs import RECORDS, Item, Outputs, source_paths
 from .packed import RECORD, address_of, packed_at
 
-_FILE = f"{RECORDS}/copy/sources.json"  # {"sources": snapshots}; a pack has these in shards.json
-_KEYS = ("paths", "pattern", "command", "cwd", "files")  # of a snapshot
+# Holds {"sources": snapshots}. A packed data set keeps its snapshots in shards.json instead
+_FILE = f"{RECORDS}/copy/sources.json"
+_KEYS = ("paths", "pattern", "command", "cwd", "files")  # the keys of a snapshot
 _PROJECT = Path(__file__).resolve().parents[2]
 
 Snapshot = dict[str, Any]
 
-checked: set[str] = set()  # the copies that are not checked (again)
-printed: list[str] = []  # the lines that a run has yet to add to its log.txt
+checked: set[str] = set()  # the copies that `check` skips
+printed: list[str] = []  # printed lines that the run still has to write to log.txt
 
 
 def snapshot(copy: Path, source: str | Path, pattern: str, words: Sequence[object]) -> Snapshot:
-    """The present state of a source. Its "files" are None if there are more than MAX_FILES.
+    """Returns the current state of `source`. "files" is None if there are more than MAX_FILES.
 
     pattern: a regular expression for the paths in the source that the copy depends on.
-    words: the command that renews the copy, as in ["lbm", "prepare", "SOURCE", "--out", "COPY"].
-    PARENT stands for the folder above the copy, and NEW for an unused one beside it.
+    words: the command that updates the copy, as in ["lbm", "prepare", "SOURCE", "--out", "COPY"].
+    PARENT stands for the copy's parent folder, and NEW for an unused path next to the copy.
     """
     absolute, relative = source_paths(source, copy)
     new: Snapshot = {"paths": [relative, absolute], "pattern": pattern}
@@ -58,15 +59,15 @@ def snapshot(copy: Path, source: str | Path, pattern: str, words: Sequence[objec
 
 
 def portable(new: Snapshot) -> Snapshot:
-    """A snapshot for a copy that may be published: it has no absolute paths."""
+    """Returns the snapshot without absolute paths, for a copy that may be published."""
     return new | {"paths": new["paths"][:1], "cwd": ""}
 
 
 def save(copy: Path, new: Snapshot, failed: Collection[str] = (), add: bool = False) -> None:
-    """Record what a finished copy was made from.
+    """Stores the source snapshot `new` in a finished copy.
 
-    failed: the samples that were not renewed, and so remain outdated.
-    add: the copy also keeps the samples of other sources.
+    failed: the samples that could not be updated, and so remain outdated.
+    add: keep the snapshots of other sources, because the copy also keeps their samples.
     """
     failed = set(failed)
     others = []
@@ -86,8 +87,10 @@ def save(copy: Path, new: Snapshot, failed: Collection[str] = (), add: bool = Fa
 
 
 def check(path: Path, source: Path | None = None) -> None:
-    """Warn if a data set is an outdated copy, or a copy of one. Only the main rank looks, once, and
-    nothing is written to the data. source: where the user says that the source is now.
+    """Warns if the data set at `path` is an outdated copy, or a copy of an outdated copy.
+
+    Runs once, on the main rank only, and writes nothing to the data set.
+    source: the current location of the source, if the user has given it.
     """
     key = os.path.abspath(path)
     is_main = ranks.rank() == 0 and os.environ.get("RANK", "0") == "0"  # also before dist.start
@@ -109,28 +112,28 @@ def check(path: Path, source: Path | None = None) -> None:
 
 
 def skip(copy: Path) -> None:
-    """Do not check a copy for the rest of the command, such as one that it is about to renew."""
+    """Disables `check` for `copy` until the command ends, e.g. when it is about to be updated."""
     checked.add(os.path.abspath(copy))
     scope.on_exit(checked.discard, os.path.abspath(copy))
 
 
 def sources_of(copy: Path) -> list[Path]:
-    """The places where the sources of a copy may be; none if it has no readable record."""
+    """Returns the possible locations of a copy's sources; [] if it has no readable record."""
     with suppress(OSError, ValueError):
         return [place for old in _load(copy) for place in _places(copy, old)]
     return []
 
 
 def _places(copy: Path, old: Snapshot) -> list[Path]:
-    """Where a source is if it has moved with the copy, and where it was."""
+    """Returns the source's path if it moved along with the copy, then its original path."""
     return [Path(os.path.normpath(copy.resolve() / path)) for path in old["paths"]]
 
 
 def _compare(copy: Path, old: Snapshot, given: Path | None) -> Path | None:
-    """Warn if a source differs from its snapshot. Returns the source, if it is there."""
+    """Warns if the source differs from the snapshot `old`. Returns the source's path, if found."""
     recorded = old["files"]
     places = _places(copy, old)
-    # Without any of its files, a folder beside a moved copy is not its source
+    # A folder next to a moved copy counts as the source only if it has one of the recorded files
     source = next(filter(os.path.isdir, places[1:] if recorded else places), None)
     for place in filter(None, [given, *places]):
         if os.path.isdir(place) and any(os.path.exists(place / name) for name in recorded or ()):
@@ -154,7 +157,7 @@ def _compare(copy: Path, old: Snapshot, given: Path | None) -> Path | None:
         copied = {sample for sample in samples if outputs.files_of(Item(sample))}
         changed = [name for name in changed if name.partition("/")[0] in copied]
         added = {name for name in added if name.partition("/")[0] in copied}
-        removed = set()  # a copy needs no original
+        removed = set()  # a copy stays valid without its original
         fault = f"{copy} contains outdated copies, which are read instead of the originals"
     kinds = {"changed": changed, "added": added, "removed": removed}
     changes = [_describe(names, kind) for kind, names in kinds.items() if names]
@@ -165,11 +168,13 @@ def _compare(copy: Path, old: Snapshot, given: Path | None) -> Path | None:
 
 
 def _changed(source: Path, stamps: dict[str, list], recorded: dict[str, list]) -> list[str]:
-    """The files with other content. Those that only have another time, as after copying, are read
-    once: their checksums are kept in the user's cache folder.
+    """Returns the names of the files whose content has changed.
+
+    A file with the same size but a new time (e.g. after copying) is read only once: its checksum is
+    stored in the user's cache folder.
     """
     differing = [name for name in stamps if recorded.get(name, stamps[name])[:2] != stamps[name]]
-    # 0.14 recorded the other kind of stamp
+    # Version 0.14 recorded non-portable stamps
     differing = [name for name in differing if recorded[name][:2] != stamp(source / name)]
     touched = [name for name in differing if recorded[name][0] == stamps[name][0]]
     key = hashlib.sha256(os.fsencode(source.resolve())).hexdigest()[:16]
@@ -187,18 +192,21 @@ def _changed(source: Path, stamps: dict[str, list], recorded: dict[str, list]) -
 
 
 def _stamps(source: Path, pattern: str) -> dict[str, list] | None:
-    """{path: [size, time]} of the matching files; None above MAX_FILES. Of a pack: its record."""
+    """Returns {path: [size, time]} of the matching files, or None if there are over MAX_FILES.
+
+    For a packed data set, only its record file is included.
+    """
     if (source / RECORD).is_file():
         pattern = re.escape(RECORD)
     is_wanted = re.compile(pattern).fullmatch
     stamps = {}
-    linked = {os.path.realpath(source)}  # links may lead in a circle
+    linked = {os.path.realpath(source)}  # guards against symlink cycles
     waiting = [""] if source.is_dir() else []
     while waiting:
         below = waiting.pop()
         with os.scandir(os.path.join(source, below)) as found:
             entries = {entry.name: entry for entry in found}
-        if below and RECORD in entries:  # a pack that was written into its source
+        if below and RECORD in entries:  # a packed copy stored inside its source
             continue
         for name, entry in sorted(entries.items()):
             if name in LEFTOVERS or name.startswith("._"):

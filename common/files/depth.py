@@ -1,4 +1,4 @@
-"""Depth maps and the like in any format that people keep them in."""
+"""Reads depth maps and other single-channel maps in all common file formats."""
 
 import io
 import math
@@ -15,17 +15,20 @@ from .images import read_png16
 from .npy import load_npy
 
 DEPTHS = (".png", ".tif", ".tiff", ".npy", ".npz", ".exr", ".pfm")
-FARTHEST = 1e9  # depth in any unit; Blender writes 1e10 where there is nothing,
-HALF = 65504  # or the largest number of 16-bit floats
+FARTHEST = 1e9  # limit of valid depth, in any unit; Blender writes 1e10 for the background
+HALF = 65504  # the largest float16, which also marks the background
 STRETCHED = "each map seems to be normalised separately, so they share no unit: save the raw depth"
 
 
 def list_depths(folder: str | Path) -> dict[str, Path]:
-    """{name without ending: depth map} of a folder; of several of one name the PNG, if depth."""
+    """Returns {file stem: path} of the depth maps in `folder`.
+
+    If a stem exists in several formats, prefers a format that is readable as depth, and then PNG.
+    """
     files = list_frames(folder, DEPTHS)
     samples = {path.suffix.lower(): path for path in reversed(files)}
     kinds = list(samples)
-    if len(kinds) > 1:  # the best one last
+    if len(kinds) > 1:  # sort the preferred format last, so that it wins
         kinds.sort(key=lambda kind: (bool(some_stored([samples[kind]])), kind == ".png"))
         files.sort(key=lambda path: kinds.index(path.suffix.lower()))
     found = {path.stem: path for path in files}
@@ -35,12 +38,15 @@ def list_depths(folder: str | Path) -> dict[str, Path]:
 
 
 def read_depth(path: str | Path) -> np.ndarray:
-    """A map (H, W) as it is stored, but floats in float32; 0 where it is unknown: `is_known`."""
+    """Reads a depth map (H, W) in its stored unit, with 0 at invalid pixels (see `is_known`).
+
+    Floats become float32; integers keep their dtype.
+    """
     return without_marks(read_stored(path))
 
 
 def read_stored(path: str | Path) -> np.ndarray:
-    """What a file holds, (H, W), also where that means that depth is unknown."""
+    """Reads the raw values (H, W) of a depth file, including any markers of invalid depth."""
     suffix = Path(path).suffix.lower()
     arrays = {".exr": read_exr, ".npy": load_npy, ".npz": read_npz, ".pfm": read_pfm}
     values = arrays[suffix](path) if suffix in arrays else read_png16(path)[0]
@@ -52,7 +58,10 @@ def read_stored(path: str | Path) -> np.ndarray:
 
 
 def is_known(values: np.ndarray) -> np.ndarray:
-    """Where a map holds depth: not 0, negative, not finite, its type's largest, or a background."""
+    """Returns the valid mask of a depth map.
+
+    Invalid are: 0, negative and non-finite values, the dtype's maximum, and background markers.
+    """
     if values.dtype.kind == "f":
         values = values.astype(np.float32, copy=False)
         return (values > 0) & (values < FARTHEST) & (values != HALF)
@@ -68,7 +77,10 @@ def without_marks(values: np.ndarray) -> np.ndarray:
 
 
 def in_metres(stored: np.ndarray, scale: float = 1000.0) -> np.ndarray:
-    """Stored depth as float32, 0 where it is unknown. scale: of whole numbers, units a metre."""
+    """Converts stored depth to float32 metres, with 0 at invalid pixels.
+
+    scale: units per metre of an integer map. Float maps are not scaled.
+    """
     depth = stored.astype(np.float32)
     if stored.dtype.kind in "iu":
         depth /= scale
@@ -76,7 +88,7 @@ def in_metres(stored: np.ndarray, scale: float = 1000.0) -> np.ndarray:
 
 
 def map_matrix(path: Path) -> np.ndarray:
-    """A matrix in a .npy file, of which only what is used is read."""
+    """Loads a 2-D array from a .npy file, memory-mapped where possible."""
     depth = storage.load_array(path).squeeze()
     if depth.ndim != 2:
         raise ValueError(f"{path}: an array of shape {depth.shape}, expected a 2-D array")
@@ -84,7 +96,7 @@ def map_matrix(path: Path) -> np.ndarray:
 
 
 def some_stored(paths: list[Path]) -> list[np.ndarray]:
-    """At most five of these maps, as they are stored, without those that cannot be read."""
+    """Reads up to five evenly spaced maps with `read_stored`, skipping unreadable files."""
     maps = []
     for path in paths[:: math.ceil(len(paths) / 5) or 1]:
         with suppress(OSError, ValueError):
@@ -93,9 +105,10 @@ def some_stored(paths: list[Path]) -> list[np.ndarray]:
 
 
 def is_stretched(stored: np.ndarray) -> bool:
-    """Whether depth (H, W) was stretched to the whole range of its type, or to 1, which its
-    farthest point then has. A depth camera marks what is unknown so, but most of its values are
-    small; and in the open much of a picture has the largest value.
+    """Whether depth (H, W) was normalized so that its farthest point is the dtype's maximum (or 1).
+
+    Two other kinds of map reach that maximum and do not count: a depth sensor uses it for invalid
+    pixels, but most of its values are small; and outdoors it covers much of the image.
     """
     top = np.iinfo(stored.dtype).max if stored.dtype.kind in "iu" else 1
     stored = stored[np.isfinite(stored)]
@@ -106,14 +119,14 @@ def is_stretched(stored: np.ndarray) -> bool:
 
 
 def fit_depth(depth: np.ndarray, shape: tuple[int, ...]) -> np.ndarray:
-    """A depth map, resized to the height and width of an image without mixing near and far."""
+    """Resizes `depth` to `shape` (H, W, ...) by nearest neighbour, so near and far never blend."""
     sides = zip(shape, depth.shape, strict=False)
     rows, columns = ((2 * np.arange(new) + 1) * old // (2 * new) for new, old in sides)
     return depth[rows[:, None], columns]
 
 
 def check_scale(scale: float) -> None:
-    """ValueError for metres per unit, as RealSense's SDK gives it: units per metre are wanted."""
+    """Raises ValueError if `scale` is metres per unit (as in RealSense), not units per metre."""
     if scale < 1:
         meant = f"if a unit is {scale:g} metres, depth_scale is {1 / scale:g}"
         meant += "; for units above a metre, store the depth as floats in metres"
@@ -121,13 +134,13 @@ def check_scale(scale: float) -> None:
 
 
 def unit(scale: float) -> str:
-    """The unit of which there are so many in a metre."""
+    """Returns the name of the depth unit for `scale` units per metre."""
     names = {"1": "metres", "100": "centimetres", "1000": "millimetres"}
     return names.get(f"{scale:g}", f"1/{scale:g} m")
 
 
 def read_npz(path: str | Path, name: str = "depth") -> np.ndarray:
-    """The array of this name in an .npz file, or its only one."""
+    """Returns the array `name` from an .npz file, or else the file's only array."""
     data = io.BytesIO(storage.read_bytes(path))
     with blame(path), np.load(data, allow_pickle=False) as arrays:
         names = arrays.files
@@ -143,7 +156,7 @@ def read_pfm(path: str | Path) -> np.ndarray:
 
 
 def decode_pfm(data: bytes) -> np.ndarray:
-    """A PFM file's bytes -> (H, W) float32, top row first. Of the scale only the sign counts."""
+    """Decodes PFM bytes to (H, W) float32, top row first. Only the sign of the scale is used."""
     header = re.match(rb"(P[Ff])\s+(\d+)\s+(\d+)\s+(\S+)[^\n]*\n", data[:256])
     if not header:
         raise ValueError("not a PFM file")
@@ -157,11 +170,15 @@ def decode_pfm(data: bytes) -> np.ndarray:
 # ------------------------------------------------------------------------------ OpenEXR
 
 MAX_PIXELS = 100_000_000
-MAX_RATIO = 10_000  # pixels for each byte of a file: no compression makes less of them
+MAX_RATIO = 10_000  # pixels per byte of a file; no compression achieves more
 
 
 def read_exr(path: str | Path, channels: tuple[str, ...] = ("Y", "Z", "V")) -> np.ndarray:
-    """(H, W) float32: the only channel, or the first of these; of layers that called depth."""
+    """Reads one channel of an EXR file as (H, W) float32.
+
+    Takes the first of `channels` that exists, or else the only channel. If there are several
+    layers, the one named "depth" is preferred.
+    """
     try:
         import OpenEXR
     except ImportError:
@@ -174,7 +191,7 @@ def read_exr(path: str | Path, channels: tuple[str, ...] = ("Y", "Z", "V")) -> n
         for part in OpenEXR.File(io.BytesIO(data), separate_channels=True).parts:
             for name, channel in part.channels.items():
                 layer, _, letter = name.rpartition(".")
-                if len(shapes) > 1:  # a layer may also be a part of the file
+                if len(shapes) > 1:  # a multi-part file may store each layer as a part
                     layer = layer or part.name()
                 layers.setdefault(layer, {})[letter] = channel.pixels
         pixels = choose(layers, channels)
@@ -184,7 +201,7 @@ def read_exr(path: str | Path, channels: tuple[str, ...] = ("Y", "Z", "V")) -> n
 
 
 def choose(layers: dict[str, dict[str, np.ndarray]], channels: tuple[str, ...]) -> np.ndarray:
-    """The channel that is asked for. ValueError names those that there are."""
+    """Selects the channel for `read_exr`, or raises a ValueError that lists the available ones."""
     names = [name for name in layers if "depth" in name.lower().split(".")]
     if len(names) > 1:
         raise ValueError(f"several depth layers, {', '.join(names)}: save only one of them")
@@ -205,7 +222,10 @@ def choose(layers: dict[str, dict[str, np.ndarray]], channels: tuple[str, ...]) 
 
 
 def shape_of(header: dict, size: int) -> tuple[int, int]:
-    """(height, width) of a whole image that a file of this size can hold."""
+    """Returns (height, width) from an EXR header.
+
+    Raises ValueError if the image is cropped, exceeds MAX_PIXELS, or cannot fit in `size` bytes.
+    """
     left, top, right, bottom = np.ravel(header["dataWindow"]).astype(int).tolist()
     if (left, top) != (0, 0) or not np.array_equal(header["dataWindow"], header["displayWindow"]):
         raise ValueError("it contains only a part of an image: save it without cropping")

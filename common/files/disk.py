@@ -14,24 +14,24 @@ from ..runtime.errors import caught
 
 _FULL = [os.strerror(code) for code in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)]
 _FULL.append(" requested and ")  # numpy.save: "N requested and M written"
-# What Windows and network drives leave among people's files; and Macs, beside names with ._
+# Clutter that Windows, macOS and network drives leave in folders (besides macOS's ._* files)
 LEFTOVERS = {"Thumbs.db", "ehthumbs.db", "desktop.ini", ".DS_Store"}
 LEFTOVERS |= {"__MACOSX", "@eaDir", "#recycle", "$RECYCLE.BIN", "System Volume Information"}
 
 
 class DiskFull(OSError):
-    """A disk or a quota is full. The message has the remedy."""
+    """A disk or a quota is full. The message tells the user what to do."""
 
 
 def is_full(error: Exception) -> bool:
-    """Whether an error says that a disk or a quota is full. Libraries often drop its number."""
+    """Whether `error` reports a full disk or quota, by its text: libraries often drop errno."""
     if isinstance(error, DiskFull):
         return True
     return isinstance(error, OSError) and any(words in str(error) for words in _FULL)
 
 
 def read_file(path: str | Path) -> bytes:
-    """The content of a file. OSError names it."""
+    """Returns the content of a file. Any OSError includes the path."""
     try:
         return Path(path).read_bytes()
     except FileNotFoundError:
@@ -42,7 +42,7 @@ def read_file(path: str | Path) -> bytes:
 
 
 def decode_text(data: bytes, path: str | Path) -> str:
-    """The bytes of a text file in UTF-8, UTF-16 or else Windows-1252. Lines end with \\n."""
+    """Decodes UTF-8, UTF-16 or, failing that, Windows-1252. Converts line endings to \\n."""
     is_utf16 = data[:2] in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
     try:
         text = data.decode("utf-16" if is_utf16 else "utf-8-sig")
@@ -58,20 +58,20 @@ def write_bytes(path: str | Path, *parts: bytes) -> None:
 
 
 def write_whole(path: Path, parts: Iterable[bytes | memoryview]) -> None:
-    """Write a file that others see whole or not at all, and its folder."""
+    """Writes a file atomically, creating its folder if needed."""
     path.parent.mkdir(parents=True, exist_ok=True)
     temporary = path.with_name(f".{path.name}.{os.getpid()}")
     try:
         with open(temporary, "wb") as file:
             file.writelines(parts)
         system.replace(temporary, path)
-    except BaseException:  # a key press, too
+    except BaseException:  # including KeyboardInterrupt
         temporary.unlink(missing_ok=True)
         raise
 
 
 def safe_join(root: str | Path, relative: str) -> Path:
-    """root/relative; ValueError where that leaves the root. Links in it are the owner's choice."""
+    """Returns root/relative. Raises ValueError if that is outside `root`; symlinks are trusted."""
     normal = os.path.normpath(relative)
     if Path(normal).anchor or normal.split(os.sep)[0] == ".." or "\0" in normal:  # also D:x
         raise ValueError(f"path {relative!r} is outside its root {root}")
@@ -80,22 +80,25 @@ def safe_join(root: str | Path, relative: str) -> Path:
 
 @contextmanager
 def blame(path: str | Path, fault: str = "") -> Iterator[None]:
-    """Errors in the block are due to what this file contains: they name it, and the fault."""
+    """Re-raises errors in the block as a ValueError that starts with `path` and `fault`.
+
+    Use it around parsing a file. FileNotFoundError and PermissionError pass through unchanged.
+    """
     try:
         yield
     except (FileNotFoundError, PermissionError):
         raise
-    except Exception as error:  # libraries raise any kind where a file is damaged
+    except Exception as error:  # libraries raise arbitrary exception types for damaged files
         caught(error)
         if not isinstance(error, ValueError):
             fault = fault or "invalid file format"
         reason = repr(error) if isinstance(error, LookupError) else str(error)
-        reason = re.sub(" <.* at 0x.*>", "", reason)  # an object's address, another one each time
+        reason = re.sub(" <.* at 0x.*>", "", reason)  # drop object addresses, which vary
         raise ValueError(": ".join(filter(None, (str(path), fault, reason)))) from None
 
 
 @cache
 def tell_once(line: str) -> None:
-    """Print a line that would come again."""
+    """Prints `line`, unless this process has already printed it."""
     with suppress(OSError):  # a closed terminal or a full disk
         print(line)

@@ -1,4 +1,4 @@
-"""Files that cannot be used, among many that can."""
+"""Collects errors from unusable files, so that a command can continue with the other files."""
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -12,8 +12,10 @@ _LISTED = 5  # faults in a one-line error
 
 @contextmanager
 def noting(faults: list[str], name: str = "", remedy: str = "") -> Iterator[None]:
-    """Work on a file that may be damaged: then the list gets the reason, and the others go on.
-    remedy: where memory may be short, which then does not end the script either. A full disk does.
+    """Catches an OSError or ValueError in the block, and appends its message to `faults`.
+
+    remedy: if given, out-of-memory errors are caught too, and reported with this advice.
+    A full disk always raises.
     """
     try:
         yield

@@ -1,7 +1,7 @@
-"""Recognising files by their content, while reading as little as possible. No torch.
+"""Identifies files by their content, reading as little as possible. Does not import torch.
 
-A fingerprint, [size, time, checksum], says whether a file has changed. A file with its recorded
-`stamp` is not read. An image ID says whether two files are the same image.
+A fingerprint, [size, time, checksum], detects whether a file has changed; a file whose `stamp` is
+unchanged is not read. An image ID detects whether two files are the same image.
 """
 
 import hashlib
@@ -13,7 +13,7 @@ from pathlib import Path
 MAX_FILES = 20_000  # a check at the start of a run is skipped above this number, with a log line
 _ID_BYTES = 16_384
 
-Fingerprints = Mapping[str, list]  # by the file's path within a folder, with /
+Fingerprints = Mapping[str, list]  # keyed by the path relative to a folder, with forward slashes
 
 
 def checksum(path: str | Path) -> int:
@@ -25,9 +25,11 @@ def checksum(path: str | Path) -> int:
 
 
 def stamp(path: str | os.PathLike, portable: bool = False) -> list[int]:
-    """[size, time]. Unpacked files can agree in size and modification time, so the time includes
-    the inode and its change time, which also tell renamed files apart. portable: it does not, and
-    so survives `cp -a` and mounts whose inodes change.
+    """Returns [size, time] of a file, for cheap change detection.
+
+    Different files unpacked from an archive can share size and mtime, so `time` is the sum of
+    mtime, ctime and the inode number. This also distinguishes renamed files.
+    portable: use only mtime, which survives `cp -a` and mounts with unstable inode numbers.
     """
     status = os.stat(path)
     if portable:
@@ -36,7 +38,7 @@ def stamp(path: str | os.PathLike, portable: bool = False) -> list[int]:
 
 
 def fingerprint(path: str | Path, earlier: list | None = None, portable: bool = False) -> list:
-    """[size, time, checksum]. The checksum is `earlier`'s if the `stamp` is the same."""
+    """Returns [size, time, checksum]. Reuses `earlier` if the file's `stamp` is unchanged."""
     now = stamp(path, portable)
     return earlier if earlier and earlier[:2] == now else [*now, checksum(path)]
 
@@ -44,19 +46,22 @@ def fingerprint(path: str | Path, earlier: list | None = None, portable: bool = 
 def fingerprints(
     folder: Path, names: Iterable[str], earlier: Fingerprints | None = None, portable: bool = False
 ) -> dict[str, list]:
-    """The fingerprints of files in a folder. earlier: recorded ones, which save reading."""
+    """Returns {name: fingerprint} for files in `folder`, reusing unchanged `earlier` entries."""
     earlier = earlier or {}
     return {name: fingerprint(folder / name, earlier.get(name), portable) for name in names}
 
 
 def content_digest(files: Fingerprints) -> str:
-    """Equal for the same contents in the same order, whatever the files' names and times."""
+    """Returns a hash of the files' contents and order, independent of their names and times."""
     contents = [(size, value) for size, _, value in files.values()]
     return hashlib.sha256(repr(contents).encode()).hexdigest()[:16]
 
 
 def is_unchanged(path: Path, recorded: list | None) -> bool:
-    """Whether a file matches its fingerprint. None: it was being written."""
+    """Whether a file matches its `recorded` fingerprint.
+
+    None means that the file was still being written, and matches any existing file.
+    """
     if not path.is_file():
         return False
     if recorded is None:
@@ -66,11 +71,14 @@ def is_unchanged(path: Path, recorded: list | None) -> bool:
     if status.st_size != size:
         return False
     is_untouched = status.st_mtime_ns == time or value is None
-    return is_untouched or checksum(path) == value  # a copy has another time
+    return is_untouched or checksum(path) == value  # copying a file changes its mtime
 
 
 def id_range(size: int, name: str | Path = "") -> tuple[int, int]:
-    """(start, stop) of the bytes that identify an image file: its middle, if it is compressed."""
+    """Returns the byte range (start, stop) that identifies an image file.
+
+    The range is the middle of the file, or the whole file for uncompressed formats.
+    """
     if str(name).lower().endswith((".bmp", ".tif", ".tiff", ".ppm", ".pgm", ".pnm")):
         return 0, size
     start = max(size - _ID_BYTES, 0) // 2

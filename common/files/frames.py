@@ -1,4 +1,4 @@
-"""Folders of numbered pictures and maps."""
+"""Lists and sorts the numbered images and maps in a folder."""
 
 import os
 import re
@@ -11,7 +11,7 @@ from ..runtime.words import plural
 from . import storage
 from .images import IMAGES, REMEDY, UNREAD
 
-DOTTED = re.compile(r"(.*?\d)\.(\d+)")  # the start of scene1.12, and of 17.25
+DOTTED = re.compile(r"(.*?\d)\.(\d+)")  # matches names that start like scene1.12 or 17.25
 
 
 def in_order(names: Iterable[str | Path]) -> list:
@@ -22,8 +22,9 @@ def in_order(names: Iterable[str | Path]) -> list:
 
 
 def order_of(name: str | Path, fractions: bool = True) -> tuple[list[str | Decimal], str]:
-    """What `in_order` sorts by: text and numbers in turn, then the name itself. fractions: 1.12 is
-    one number, and not two.
+    """Returns the sort key of `in_order`: alternating text and numbers, then the full name.
+
+    fractions: read 1.12 as one decimal number instead of two integers.
     """
     number = r"(\d+(?:\.\d+)?)" if fractions else r"(\d+)"
     parts: list[str | Decimal] = list(re.split(number, Path(name).stem))
@@ -32,8 +33,10 @@ def order_of(name: str | Path, fractions: bool = True) -> tuple[list[str | Decim
 
 
 def has_dotted_counters(names: list[str | Path]) -> bool:
-    """Whether the digits after a dot count frames, as in scene1.9, scene1.10, and are no fractions
-    of a second. Those are padded or start with 0; else they never end in 0, nor count up evenly.
+    """Whether the digits after a dot are frame counters (scene1.9, scene1.10), not decimals.
+
+    Digits of equal length, or with a leading 0, are taken as fractions of a second. Otherwise they
+    are counters if some end in 0 or if they count up evenly.
     """
     series: dict[str, list[str]] = {}
     for name in names:
@@ -55,13 +58,13 @@ def has_dotted_counters(names: list[str | Path]) -> bool:
 
 
 def list_frames(folder: str | Path, endings: tuple[str, ...] = IMAGES) -> list[Path]:
-    """The files of a folder with one of these endings, in any case, `in_order`; no hidden ones."""
+    """Lists the non-hidden files with one of `endings` (ignoring case), sorted by `in_order`."""
     names = [name for name in storage.list_files(folder) if name.lower().endswith(endings)]
     return [Path(folder, name) for name in in_order(names) if not name.startswith(".")]
 
 
 def unread(folder: str | Path) -> str:
-    """A line that counts the pictures of a folder of kinds that cannot be read; "" for none."""
+    """Returns a message that counts the images in unsupported formats, or "" if there are none."""
     names = [path.name for path in list_frames(folder, UNREAD)]
     if not names:
         return ""

@@ -14,8 +14,8 @@ _MODEL += rf"(?:(?:{_LONG})(?:_?\d+| \d\b|[-_ ](?:{_LONG}))?|{_SHORT})"
 _MODEL += r"(?:[-_ ](?:none|radtan|camera|lens))?"
 _NUMBERS = r"(?:[ \t]+-?[\d.]\S*){4,}"
 _KEY = r"(?:(?:camera\d?|lens|distortion|projection)?[._ ]?(?:model|type|model_type)"
-_KEY += r"|lens|distortion|projection)(?:_name)?"  # `camera` and `camera_name` hold a mere name
-# A whole entry that declares the model: a field, a leading word as in DSO, or a flag
+_KEY += r"|lens|distortion|projection)(?:_name)?"  # not `camera` or `camera_name`: only labels
+# Matches an entry that declares the lens model: a key and value, a leading word (DSO), or a flag
 _PROOF = rf"{_KEY}\b[ :=]+({_MODEL})|({_MODEL}){_NUMBERS}"
 _PROOF += r"|((?:is_?|use_?)?fisheye(?:_?model)?) ?[:=] ?(?:true|yes|1)"
 _MENTION = rf"(?:{_LONG}|\b(?:spherical|cylindrical|division|xi)\b)"
@@ -27,8 +27,10 @@ _RECTIFIED = re.compile("rectified|undistorted", re.I)
 def check_lens(
     text: str, sections: Sequence[Section], cameras: Sequence[Section], used: Section | None = None
 ) -> str:
-    """ValueError if a file declares such a model for the `used` camera; by default, for all its
-    cameras. Returns a warning if it only mentions one, else "". `sections` is no longer used.
+    """Raises ValueError if `text` declares a fisheye or panoramic model for the camera `used`.
+
+    Without `used`, raises only if that holds for all `cameras`. Returns a warning if the text just
+    mentions such a model, else "". `sections` is unused.
     """
     names = [f"{camera.name} " for camera in ([used] if used else cameras)] or [""]
     mention = _mention_in(text)
@@ -60,7 +62,7 @@ def _model_of(name: str, declared: dict[str, str]) -> str:
 
 
 def _declared_models(text: str, cameras: Sequence[Section]) -> dict[str, str]:
-    """{the start of the names of some cameras: their model}."""
+    """Returns {camera name prefix: lens model declared for the cameras with that prefix}."""
     is_rig = sum(not _RECTIFIED.search(camera.name) for camera in cameras) > 1
     declared = {}
     for place, found in _proofs_in(text):

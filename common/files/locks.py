@@ -1,4 +1,4 @@
-"""One process at a time writes a folder. A lock ends with its process, even after SIGKILL."""
+"""Folder locks that allow one writer at a time. A lock ends with its process, even on SIGKILL."""
 
 import os
 import socket
@@ -13,8 +13,11 @@ from .outputs import RECORDS, Outputs
 
 
 def lock(folder: Path, refusal: str = "") -> IO[str]:
-    """Take the folder for this process; ValueError naming the host and process that hold it. Keep
-    the file that is returned: the lock ends with it or the process; no worker inherits it.
+    """Locks `folder` for this process and returns the open lock file, which the caller must keep.
+
+    The lock is released when the file is closed or the process ends. Workers do not inherit it.
+    If the folder is already locked, raises ValueError with the message `refusal`, or by default
+    with the holder's host and process ID.
     """
     folder.mkdir(parents=True, exist_ok=True)
     file = open(folder / "lock", "a+", encoding="utf-8", errors="replace")  # noqa: SIM115
@@ -27,7 +30,8 @@ def lock(folder: Path, refusal: str = "") -> IO[str]:
             holder += f" ({file.read()})"
         raise ValueError(refusal or f"{holder}: stop it or choose another workspace") from None
     except OSError as error:
-        print(f"WARNING: {folder} is not locked: {error}", file=sys.stderr)  # by its file system
+        # The file system does not support locks
+        print(f"WARNING: {folder} is not locked: {error}", file=sys.stderr)
     file.seek(0)
     if file.read(5) not in ("", "host "):
         file.close()
@@ -41,7 +45,7 @@ def lock(folder: Path, refusal: str = "") -> IO[str]:
 
 @contextmanager
 def locked(folder: str | Path) -> Iterator[None]:
-    """`lock` for the output folder of a data tool. It leaves neither a file nor an empty folder."""
+    """Locks a data tool's output folder, then removes the lock file and any new empty folders."""
     Outputs(folder, "").check([])
     path = Path(folder, RECORDS, "lock")
     new_folders = [it for it in Path(folder, RECORDS).parents if not it.exists()]
@@ -49,7 +53,7 @@ def locked(folder: str | Path) -> Iterator[None]:
     file = lock(path.parent, refusal)
     try:
         if not (path.exists() and os.path.samestat(path.stat(), os.fstat(file.fileno()))):
-            file = lock(path.parent, refusal)  # the last command removed it just now
+            file = lock(path.parent, refusal)  # the previous holder has just deleted the lock file
         yield
     finally:
         with suppress(OSError):  # the folders are not empty

@@ -1,4 +1,4 @@
-"""Files of tensors, mapped into memory where possible: see mapping.py, which needs no torch."""
+"""Tensor file I/O, memory-mapped where possible (see the torch-free mapping.py)."""
 
 import json
 import zipfile
@@ -16,10 +16,10 @@ from .outputs import replacing
 
 
 def load_torch(path: str | Path) -> Any:
-    """What torch.save has written, on the CPU."""
+    """Loads a file written by `torch.save` onto the CPU."""
     with suppress(zipfile.BadZipFile), zipfile.ZipFile(path) as archive:
         is_compressed = any(entry.compress_type for entry in archive.infolist())
-        if is_compressed:  # zipped again: mapping would take the compressed bytes as values
+        if is_compressed:  # re-zipped file: mmap would read the compressed bytes as tensor data
             return pickled.load(path)
     return mapped_or_read(lambda: pickled.load(path, mmap=True), lambda: pickled.load(path))
 
@@ -34,7 +34,7 @@ def load_safetensors(path: str | Path) -> dict[str, Tensor]:
 def save_safetensors(
     tensors: dict[str, Tensor], path: str | Path, metadata: dict[str, str] | None = None
 ) -> None:
-    """Write a file atomically, with the mode of any other new file: the library sets 600."""
+    """Writes a .safetensors file atomically, with default permissions, not the library's 600."""
     with replacing(Path(path)) as new:
         new.touch()
         mode = new.stat().st_mode
@@ -45,7 +45,10 @@ def save_safetensors(
 
 
 def _sort_metadata(path: Path) -> None:
-    """The library writes its keys in random order, so equal weights would give different files."""
+    """Sorts the metadata keys, so that equal weights give identical files.
+
+    The safetensors library writes them in random order.
+    """
     with open(path, "r+b") as file:
         length = int.from_bytes(file.read(8), "little")
         header = json.loads(file.read(length))
@@ -57,7 +60,7 @@ def _sort_metadata(path: Path) -> None:
 
 
 def read_metadata(path: str | Path) -> dict[str, str]:
-    """The texts in a .safetensors file: 8 bytes give the length of a JSON header that has them."""
+    """Returns the metadata of a .safetensors file, from the JSON header after its 8-byte length."""
     with open(path, "rb") as file, blame(path, "damaged"):
         length = int.from_bytes(file.read(8), "little")
         if length > Path(path).stat().st_size:

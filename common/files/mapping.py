@@ -1,5 +1,6 @@
-"""Large files are mapped into memory, so that only what is used is read. Some file systems cannot
-do that, such as FUSE with direct_io: there, and on Windows, they are read whole.
+"""Memory-maps large files, so that only the parts in use are read.
+
+On Windows, and on file systems without mmap (such as FUSE with direct_io), files are read whole.
 """
 
 from collections.abc import Callable
@@ -15,8 +16,8 @@ T = TypeVar("T")
 
 
 def mapped_or_read(map_file: Callable[[], T], read_file: Callable[[], T]) -> T:
-    """The result of the first function, or else of the second, which raises for a damaged file."""
-    if system.IS_WINDOWS:  # where a mapped file can be neither replaced nor deleted
+    """Returns `map_file()`, falling back to `read_file()`, which raises if the file is damaged."""
+    if system.IS_WINDOWS:  # Windows cannot replace or delete a mapped file
         return read_file()
     try:
         return map_file()

@@ -1,4 +1,4 @@
-"""Arrays in .npy files of unknown origin."""
+"""Reads untrusted .npy files safely, and writes NumPy files atomically."""
 
 import io
 from collections.abc import Callable
@@ -11,7 +11,11 @@ from .disk import write_whole
 
 
 def load_npy(path: str | Path, load_objects: Callable | None = None) -> np.ndarray:
-    """The array of a .npy file; load_objects(path, file) reads one of Python objects, if given."""
+    """Reads the array in a .npy file.
+
+    An array of Python objects is read by `load_objects(path, file)`, or raises ValueError if that
+    is None.
+    """
     file = io.BytesIO(storage.read_bytes(path))
     with storage.blame(path, "not a readable npy file"):
         version, _ = np.lib.format.read_magic(file)
@@ -28,7 +32,7 @@ def load_npy(path: str | Path, load_objects: Callable | None = None) -> np.ndarr
 
 
 def write_arrays(path: Path, save: Callable, *array: np.ndarray, **arrays: np.ndarray) -> None:
-    """save(file, ...), np.save or np.savez, of a file that others see whole or not at all."""
+    """Writes arrays to `path` atomically. save: `np.save` or `np.savez`."""
     file = io.BytesIO()
     save(file, *array, **arrays)
     write_whole(path, [file.getbuffer()])

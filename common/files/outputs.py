@@ -1,10 +1,10 @@
-"""Which files a command may replace.
+"""Decides which files a command may overwrite, and replaces them safely.
 
-In a folder: only those that it has recorded as its own, and that nobody has changed since. The
-records are in FOLDER/.written, one for each item, so that several processes can share a folder.
-New files are staged there too, and replace the item's earlier ones once all are complete; only a
-first conversion is written in place. An interrupted conversion continues where it stopped.
-A single output file: any but an input or a checkpoint, once the new one is complete.
+In an output folder, a command may replace only files that it wrote itself and that are unchanged
+since. FOLDER/.written holds one record per item (the results for one input), so several processes
+can share a folder. New files are staged there too, and replace the item's earlier files once all
+are complete; only a first conversion is written in place. An interrupted conversion resumes.
+A single output file, once complete, may replace any file except an input or a checkpoint.
 
 When a command runs again, the earlier results of an input
 - stay if the input fails, an option is wrong, or the command is interrupted or killed;
@@ -20,10 +20,10 @@ may be read-only, and all files follow the umask. The disk needs room for both v
 an image, a sequence, the changed pairs of stereo's `convert`, or the whole set for mvdiff's
 `prepare` and collage.py.
 
-Two cases of moge: without room for a video's old and new depth maps, it removes the old ones once
-the first new one is in depth_unfinished/. An image and a video of the same name (a Live Photo) may
-share a folder: fov.json belongs to the one that ran last, and the other's is kept as fov_image.json
-or fov_video.json.
+Two special cases in moge: if the disk cannot hold both the old and the new depth maps of a video,
+the old maps are removed once the first new map is in depth_unfinished/. An image and a video of the
+same name (a Live Photo) may share a folder: fov.json belongs to whichever was processed last, and
+the other's file is kept as fov_image.json or fov_video.json.
 """
 
 import errno
@@ -55,38 +55,41 @@ _CHECKPOINT = re.compile(r"(\d{8}(_[a-z]+)?|latest|start|best(_[a-z]+)?)\.pt")
 
 
 class InTheWay(FileExistsError, ValueError):
-    """A command would replace a file that is not its own."""
+    """Raised if a command would overwrite a file that it does not own."""
 
 
 class OtherSource(InTheWay):
-    """A command would replace its results for another input of the same name."""
+    """Raised if a command would overwrite the results of a different input with the same name."""
 
 
 class Item(NamedTuple):
-    """What a command writes for one input, such as an image or a sequence. Paths are relative to
-    the output folder, with /.
+    """The files that a command writes for one input, such as an image or a sequence.
+
+    Paths are relative to the output folder, with forward slashes.
     """
 
     name: str
     files: Sequence[str] = ()
     patterns: Sequence[str] = ()  # for `Path.glob`, where the files are not known in advance
-    # Finds the files of a version that kept no record, by what only this command writes
+    # Lists the files of an older version that kept no record, recognized by command-specific output
     unrecorded: Callable[[], Iterable[str]] = tuple
-    source: str | Path | None = None  # if given, another source of the same name is refused
-    job: str = ""  # equal for calls that give the same result: see `Outputs.progress`
-    # {optional file, or folder of such: digest of what it is computed from}. An earlier file that
-    # is not written again stays if its recorded digest starts with this one; with "", always.
+    source: str | Path | None = None  # if set, a different source of this name raises OtherSource
+    job: str = ""  # digest, equal for calls that give the same result: see `Outputs.progress`
+    # {optional output file or folder: digest of its inputs}. An earlier file that is not rewritten
+    # is kept if its recorded digest starts with this digest, so "" always keeps it.
     origins: Mapping[str, str] = {}
-    content: str = ""  # recognises `source` under another path: see `content_of`
-    former_content: str = ""  # as an earlier version recorded it; counts if that path is gone
-    sample_of: Callable[[str], str] = os.path.dirname  # equal for the files of a sample
+    content: str = ""  # content ID that identifies `source` after a move: see `content_of`
+    former_content: str = ""  # `content` in an older format; used if the recorded source is gone
+    sample_of: Callable[[str], str] = os.path.dirname  # maps a file to the sample it belongs to
 
 
 class Outputs:
     """The output folder of a command. `check` all items first, then write each in `staging`.
 
-    inputs: files, and folders of them. overwrite: replace other files too, but never an input.
-    option: what a refusal asks to choose another of. say: gets the lines about removed files.
+    inputs: the command's input files and folders, which are never overwritten.
+    overwrite: also replace files that the command does not own.
+    option: completes "choose another ..." in error messages.
+    say: prints messages, such as the list of removed files.
     """
 
     def __init__(
@@ -103,7 +106,7 @@ class Outputs:
         self.overwrite = overwrite
         self.former_jobs: list[str] = []  # the digests that earlier versions gave the same job
         self.has_written = False  # whether this command has begun to change any item's files
-        # The items whose earlier files may be the only copy: these go to `aside`, if they change
+        # Items whose earlier files may be the only copy: changed files are preserved in `aside`
         self.irreplaceable: set[str] = set()
         self.aside = SetAside(self.folder)
         self._say = say
@@ -112,10 +115,10 @@ class Outputs:
         self._adopted: dict[str, dict] = {}  # the files that `Item.unrecorded` has found
         self._around: dict[Path, set] = {}  # see `_inputs_around`
         self._noted: dict[str, list] = {}  # see `note`
-        self._told: set[str] = set()  # items whose error from `staging` names their earlier results
+        self._told: set[str] = set()  # items whose `staging` error already mentions earlier results
 
     def check(self, items: Iterable[Item]) -> None:
-        """InTheWay or OSError if one of the items cannot be written. Changes nothing."""
+        """Raises InTheWay or OSError if one of the items cannot be written. Changes nothing."""
         _check_writable(self.folder)
         for item in items:
             self._replaced(item)
@@ -128,9 +131,11 @@ class Outputs:
         remedy: str,
         removable: Iterable[Item] = (),
     ) -> None:
-        """OSError if the bytes that the items take at least do not fit on the disk, a warning if
-        the likely number does not. An item's earlier files stay until its new ones are complete.
-        removable: further items, whose earlier files the command removes if it needs their room.
+        """Raises OSError if `least` bytes do not fit on the disk, and warns if `likely` do not.
+
+        least, likely: the minimum and the expected total size of `items`. The check allows for
+        each item's earlier files staying until its new files are complete.
+        removable: other items, whose earlier files the command deletes if it needs the space.
         """
         free = shutil.disk_usage(_nearest(self.folder)).free
         if likely > free:
@@ -147,17 +152,17 @@ class Outputs:
         return sum((self.folder / name).stat().st_size for name in self.files_of(item))
 
     def forget_job(self, item: Item) -> None:
-        """Make `progress` say "" of an item, whose files stay until it is written again."""
+        """Resets the `progress` of `item` to "". Its files stay until it is written again."""
         record = self._read(item)
         if record.get("job"):
             write_whole(self._record_of(item), [json.dumps(record | {"job": ""}).encode()])
 
     def recorded_source(self, item: Item) -> list[str] | None:
-        """The `source_paths` of what an item was made from."""
+        """Returns the `source_paths` recorded for `item`, or None."""
         return self._read(item).get("source")
 
     def current_files(self, item: Item) -> dict[str, list[str]]:
-        """{origin: its files} of a complete item, for the origins whose files are all unchanged."""
+        """Returns {origin digest: files} of a finished item, except digests with a changed file."""
         record = self._read(item)
         files: dict[str, list[str]] = {}
         for name, origin in record.get("origins", {}).items() if record.get("done") else ():
@@ -172,11 +177,14 @@ class Outputs:
             write_whole(self._record_of(item), [json.dumps(record | {"source": source}).encode()])
 
     def note(self, name: str) -> None:
-        """Take the checksum of a complete file now, instead of reading it again at the end."""
+        """Checksums the finished file `name` now, to avoid reading it again at the end."""
         self._noted |= self._fingerprints([name])
 
     def progress(self, item: Item) -> str:
-        """How far the same job got with an item: "done", "begun", or "" if it has no such files."""
+        """Returns "done" or "begun" if the same `Item.job` has finished or started `item`.
+
+        Returns "" otherwise, or if the finished files have changed since.
+        """
         record = self._read(item)
         if not item.job or record.get("job") not in (item.job, *self.former_jobs):
             return ""
@@ -186,7 +194,7 @@ class Outputs:
         return "done" if all(is_unchanged(self.folder / name, it) for name, it in files) else ""
 
     def with_earlier(self, item: Item, fault: str) -> str:
-        """The error message of an item, which also says so if it has earlier results."""
+        """Returns the error message `fault`, plus a note if `item` has earlier results."""
         folder = self._folder_of(item)
         return _with_earlier(fault, folder) if folder and item.name not in self._told else fault
 
@@ -196,8 +204,10 @@ class Outputs:
 
     @contextmanager
     def converting(self, item: Item, faults: Sequence[str] = ()) -> Iterator[Path]:
-        """`staging` for a data set. If it has no finished earlier result, this yields the output
-        folder itself, so that an interruption or a full disk keeps the files that are done.
+        """Like `staging`, for converting a data set.
+
+        If `item` has no finished earlier result, yields the output folder itself, so that completed
+        files survive an interruption or a full disk.
         """
         with self.resuming(item, faults) as journal:
             yield journal.folder
@@ -206,8 +216,10 @@ class Outputs:
     def resuming(
         self, item: Item, faults: Sequence[str] = (), wanted: Container[str] | None = None
     ) -> Iterator[Journal]:
-        """`converting`, into the folder of the yielded journal. The samples that the block adds to
-        it survive an interruption, for the same `Item.job`. wanted: the samples, if these may vary.
+        """Like `converting`, but resumable: yields a journal, whose `folder` the block writes to.
+
+        Samples added to the journal survive an interruption, and are reused by the same `Item.job`.
+        wanted: the samples to convert, if they can differ between attempts.
         """
         earlier = self._replaced(item)
         is_finished = self._read(item).get("done", True)
@@ -231,7 +243,7 @@ class Outputs:
             remedy = "run the same command again to complete it"
             self._say(f"{self.folder} is incomplete, with {count} files of {item.name}: {remedy}")
             raise
-        except Exception:  # the source is unusable, and a part of it must not pass for the whole
+        except Exception:  # unusable source: delete the partial result, which could look complete
             names = self.files_of(item)
             self._delete(names)
             self._remove_empty_folders(names)
@@ -248,9 +260,9 @@ class Outputs:
         """Yields an empty folder to write the item into. If the block succeeds, its files move to
         the output folder and stale ones are removed. Otherwise the earlier files stay as they are.
 
-        faults: a list to which the block adds the parts that it leaves out, such as unreadable
-        frames. ValueError if there are more than last time and earlier files would be lost.
-        journal: of `resuming`. The files that it lists stay in the folder after an interruption.
+        faults: a list to which the block appends what it skips, such as unreadable frames. Raises
+        ValueError if there are more faults than last time and earlier files would be lost.
+        journal: passed by `resuming`. The files that it lists stay staged after an interruption.
         """
         earlier = self._replaced(item)
         stage = self._record_of(item).with_suffix(".new")
@@ -291,7 +303,8 @@ class Outputs:
         staying = {key: it for key, it in record.get("origins", {}).items() if key not in removed}
         item = item._replace(origins=staying | origins)
         names = sorted({*earlier, *new})
-        # If killed now, these are its own, and count as finished so that they are not deleted first
+        # Record old and new files before moving any, so that the command owns them if it is killed.
+        # Mark them as finished, so that the next attempt does not start by deleting them
         untouched = {key: origin for key, origin in staying.items() if key not in renewed}
         self._write(item._replace(job="", origins=untouched), dict.fromkeys(names), (), True)
         self._remove_stale(stale)
@@ -305,13 +318,13 @@ class Outputs:
         self._write(item, self._fingerprints(names), (), True, len(faults))
 
     def _stale(self, item: Item, names: Iterable[str]) -> list[str]:
-        """Those of the item's earlier files that do not belong to its new result."""
+        """Returns the earlier files among `names` that do not belong to the item's new result."""
         recorded = self._read(item).get("origins", {})
         stale, unknown = [], []
         for name in sorted(names):
             key = _origin_key(item, name)
             origin = item.origins.get(key)
-            if origin and key not in recorded:  # written by a version that recorded none
+            if origin and key not in recorded:  # written by a version that recorded no origins
                 unknown.append(name)
             elif origin is None or not recorded.get(key, "").startswith(origin):
                 stale.append(name)
@@ -328,9 +341,10 @@ class Outputs:
 
     @contextmanager
     def writing(self, item: Item, keep: bool = False) -> Iterator[None]:
-        """Write in place, where no finished result is at risk: remove the item's earlier files, and
-        record those that the block writes. keep: remove nothing, as the block continues the files
-        or replaces them itself.
+        """Lets the block write `item` in place. Use it only if no finished result is at risk.
+
+        Removes the item's earlier files first, and records the files that the block writes.
+        keep: remove nothing, because the block continues or replaces the files itself.
         """
         earlier = self._replaced(item)
         names = [*item.files, *earlier]
@@ -338,7 +352,8 @@ class Outputs:
             self._noted |= self._read(item).get("files", {})
         done = False
         with self._naming_a_full_disk():
-            self._write(item, dict.fromkeys(names), item.patterns)  # if killed, these are its own
+            # Record the files first, so that the command owns them if it is killed
+            self._write(item, dict.fromkeys(names), item.patterns)
             if not keep:
                 self._delete(earlier)
             try:
@@ -370,12 +385,15 @@ class Outputs:
     def release(self, item: Item) -> None:
         """Drop the record of an item that is never written again."""
         self._record_of(item).unlink()
-        with suppress(OSError):  # it has other records
+        with suppress(OSError):  # the folder still has other records
             (self.folder / RECORDS).rmdir()
 
     def _replaced(self, item: Item) -> list[str]:
-        """The files that writing an item replaces or outdates."""
-        # Files before the record: other processes record first, and then write
+        """Returns the files that writing `item` would overwrite or make stale.
+
+        Raises InTheWay if one of them must not be overwritten.
+        """
+        # List the files before reading the record, because other processes record before writing
         in_the_way = _find(self.folder, item.files, item.patterns)
         own = self.files_of(item)
         remedy = f"choose another {self._option}"
@@ -402,7 +420,7 @@ class Outputs:
         return in_the_way + sorted(name for name in stale if not self._is_input(name, is_own=True))
 
     def files_of(self, item: Item) -> set[str]:
-        """The files of an item that are as this command left them."""
+        """Returns the files of `item` that this command wrote and that are unchanged since."""
         record = self._read(item)
         if record:
             files = dict.fromkeys(_find(self.folder, (), record["patterns"])) | record["files"]
@@ -410,7 +428,7 @@ class Outputs:
             files = self._adopted[item.name]
         else:
             files = {}
-            with suppress(OSError, ValueError, LookupError):  # what is unreadable proves nothing
+            with suppress(OSError, ValueError, LookupError):  # do not adopt unreadable files
                 files = self._fingerprints(item.unrecorded(), read=False)
             if files:
                 self._adopted[item.name] = files
@@ -426,7 +444,7 @@ class Outputs:
         return bool(holders)
 
     def _inputs_around(self, folder: Path) -> set:
-        """The identities of the inputs that are this folder, or contain it."""
+        """Returns the `_identity` of each input that is `folder` or one of its ancestors."""
         if folder not in self._around:
             real = folder.resolve()
             found = self._input_ids.intersection([_identity(real)])
@@ -439,7 +457,7 @@ class Outputs:
         return {_identity(path) for path in self._inputs if path} - {None}
 
     def _fingerprints(self, names: Iterable[str], read: bool = True) -> dict[str, list]:
-        """{name: [size, time, checksum]}. read: false where that would take too long."""
+        """Returns {name: [size, time, checksum]}. With `read=False`, computes no new checksums."""
         files = {}
         for name in names:
             path = self.folder / name
@@ -495,7 +513,7 @@ def add_overwrite(parser: ArgumentParser) -> None:
 
 
 def content_of(path: str | Path, *more: str | Path, middle_only: bool = False) -> str:
-    """For `Item.content`: the `image_id` of a file, or the sum of several; "" if unreadable."""
+    """Returns a value for `Item.content`: the files' summed `image_id`s, or "" if unreadable."""
     with suppress(OSError):
         ids = [image_id(file, middle_only) for file in (path, *more)]
         sizes, checksums = zip(*ids, strict=True)
@@ -504,7 +522,7 @@ def content_of(path: str | Path, *more: str | Path, middle_only: bool = False) -
 
 
 def source_paths(source: str | Path, folder: Path) -> list[str]:
-    """The path of a source: absolute, and from the output folder."""
+    """Returns [absolute path of `source`, its path relative to the output `folder`]."""
     path = relative = os.path.realpath(source)
     with suppress(ValueError):  # on another drive
         relative = os.path.relpath(path, folder.resolve())
@@ -518,7 +536,7 @@ def unstaged(text: str | Path) -> str:
 
 @contextmanager
 def naming_earlier(result: Path) -> Iterator[None]:
-    """If the block fails before it has replaced this file, the error says that it is an old one."""
+    """If the block fails without replacing `result`, adds to the error that the results are old."""
     before = _identity(result)
     try:
         yield
@@ -533,7 +551,7 @@ def _with_earlier(fault: str, folder: Path) -> str:
 
 
 def _name_earlier(error: BaseException, folder: Path) -> bool:
-    """Let an error say, once, that the results in a folder are old. False if it cannot."""
+    """Appends to `error`, once, that the results in `folder` are old. Returns False on failure."""
     if len(error.args) < 2 and not vars(error).get("names_earlier"):
         _reword(error, _with_earlier(str(error), folder))
         vars(error)["names_earlier"] = True
@@ -541,7 +559,7 @@ def _name_earlier(error: BaseException, folder: Path) -> bool:
 
 
 def _reword(error: BaseException, message: str) -> None:
-    """Change the message of an error that has nothing else. It keeps its type and traceback."""
+    """Replaces the message of `error` in place, unless the error has several arguments."""
     if len(error.args) < 2:
         error.args = (message,)
 
@@ -597,7 +615,7 @@ def _is_same_source(
 
 
 def _identity(path: str | Path) -> tuple[int, int] | str | None:
-    """What all names of a file have in common; None if there is no such file."""
+    """Returns an ID that all paths to the same file share, or None if the file does not exist."""
     try:
         status = os.stat(path)
     except OSError:
@@ -606,12 +624,12 @@ def _identity(path: str | Path) -> tuple[int, int] | str | None:
 
 
 def _nearest(folder: Path) -> Path:
-    """A folder if it exists, or else the first one above it that does."""
+    """Returns `folder` if it exists, or else its nearest existing ancestor."""
     return next(path for path in (folder, *folder.absolute().parents) if path.exists())
 
 
 def _check_writable(folder: Path) -> None:
-    """OSError if no file can be made in a folder, or the folder itself."""
+    """Raises OSError if `folder` cannot be created or written to."""
     nearest = _nearest(folder)
     try:
         tempfile.TemporaryFile(dir=nearest).close()
@@ -628,9 +646,10 @@ def check_file(
     inputs: Iterable[str | Path | None],
     is_result: Callable[[Path], bool] = lambda path: False,
 ) -> None:
-    """InTheWay or OSError if a command cannot write its one output file.
+    """Raises InTheWay or OSError if a command cannot write its single output file, `path`.
 
-    inputs: files, and folders of them. is_result: recognises an earlier result in such a folder.
+    inputs: the command's input files and folders.
+    is_result: whether a file inside an input folder is an earlier result, and so may be replaced.
     """
     remedy = "choose another name"
     if path.is_dir():
@@ -647,12 +666,12 @@ def check_file(
 
 
 def _is_checkpoint(path: Path) -> bool:
-    """Whether a file is, or would be, part of train.py's checkpoints, or has an optimizer state."""
+    """Whether `path` is a checkpoint name in a run's folder, or a file with an optimizer state."""
     if _CHECKPOINT.fullmatch(path.name) and path.with_name("latest.pt").exists():
         return True
     if not path.is_file() or not zipfile.is_zipfile(path):
         return False
-    with suppress(zipfile.BadZipFile), zipfile.ZipFile(path) as archive:  # of torch.save
+    with suppress(zipfile.BadZipFile), zipfile.ZipFile(path) as archive:  # torch.save's format
         pickles = [name for name in archive.namelist() if name.endswith("/data.pkl")]
         return any(b"param_groups" in archive.read(name) for name in pickles)
     return False

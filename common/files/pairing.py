@@ -1,4 +1,4 @@
-"""Which depth map, pose or mask belongs to which image: by names, numbers or time stamps."""
+"""Pairs images with their depth maps, poses or masks, by name, number or timestamp."""
 
 import re
 from collections.abc import Callable, Sequence
@@ -9,16 +9,17 @@ import numpy as np
 from .disk import tell_once
 from .photographs import name_of
 
-SAME_MOMENT = 0.02  # seconds between time stamps, at most, as in TUM's benchmark
+SAME_MOMENT = 0.02  # maximum seconds between paired timestamps, as in the TUM benchmark
 STAMP = re.compile(r"(\d+(?:\.\d+)?)\D*$")  # the last number in a name
 
 
 def pair_with(
     images: Sequence[Path], others: Sequence[Path], limit: float | None = None
 ) -> list[Path | None]:
-    """For each image the file that belongs to it, or None: that of the same name, with the same
-    numbers, or nearest in time, whichever pairs the most. limit: in seconds; by default the files
-    must be much nearer in time than two images are.
+    """Returns the matching file in `others` for each image, or None where there is no match.
+
+    Matches by name, by the numbers in the name, or by nearest timestamp, whichever pairs the most.
+    limit: maximum time difference in seconds; by default well below the interval between images.
     """
     count = lambda found: sum(path is not None for path in found)
     best: list[Path | None] = [None] * len(images)
@@ -36,7 +37,7 @@ def pair_with(
 def by_key(
     images: Sequence[Path], others: Sequence[Path], key: Callable[[Path], object]
 ) -> list[Path | None]:
-    """For each image the file with the same key; none at all where images share one."""
+    """Returns the file with the same `key` for each image; all None if two images share a key."""
     found = {str(key(path)): path for path in others}
     keys = [str(key(path)) for path in images]
     if len(set(keys)) < len(keys):
@@ -58,7 +59,7 @@ def by_time(
         spacing = np.median(np.diff(np.sort(times))) if len(times) > 1 else np.inf
         limit = min(SAME_MOMENT, spacing / 2)
         if not 1e9 < times.max() < 5e9 and not any("." in stamp[1] for stamp in stamps):
-            # Whole numbers of an unknown unit. If they lie close together, they count frames
+            # Integers in an unknown unit. If closely spaced, they are frame numbers, not times
             limit = spacing / 4 if 20 <= spacing < np.inf else 0
     order = np.argsort(other_times, kind="stable")
     middles = (other_times[order][1:] + other_times[order][:-1]) / 2
@@ -68,7 +69,7 @@ def by_time(
 
 
 def seconds(times: np.ndarray) -> np.ndarray:
-    """Times since 1970 in seconds, also where they are nanoseconds, as in ROS, or milliseconds."""
+    """Converts Unix times in nanoseconds (as in ROS), microseconds or milliseconds to seconds."""
     for unit in (1e9, 1e6, 1e3):
         if np.max(times) / unit > 1e8:
             return times / unit

@@ -1,4 +1,4 @@
-"""Which files of a folder are the images, and which are their masks and depth maps."""
+"""Separates the images in a folder from their masks and depth maps."""
 
 import os
 import posixpath
@@ -14,14 +14,15 @@ from ..runtime.words import plural
 from .frames import in_order, list_frames, unread
 from .images import IMAGES, read_image
 
-MAPS = "mask|matte|alpha|depth|disparity|normals?|segmentation"  # in names of files beside others
+MAPS = "mask|matte|alpha|depth|disparity|normals?|segmentation"  # words in auxiliary files' names
 MAP_NAME = re.compile(f"(?<![a-z])({MAPS})(?![a-z])", re.IGNORECASE)
 KIND = re.compile(f"[-_. ]*(?<![a-z])({MAPS}|rgb|colou?r)(?![a-z])[-_. ]*", re.IGNORECASE)
 
 
 def has_aspect(image: np.ndarray, size: tuple[int, ...]) -> bool:
-    """Whether an image (H, W, ...) has the aspect ratio of a size (width, height), to a pixel
-    or a percent: ScanNet's images have 1296 x 968 pixels, and its depth maps 640 x 480.
+    """Whether `image` (H, W, ...) has the aspect ratio of `size` (width, height).
+
+    The tolerance is one pixel or 1%: ScanNet has 1296 x 968 images and 640 x 480 depth maps.
     """
     height, width = image.shape[:2]
     ratio = (width * size[1]) / (height * size[0])
@@ -29,8 +30,10 @@ def has_aspect(image: np.ndarray, size: tuple[int, ...]) -> bool:
 
 
 def list_photographs(folder: str | Path, once: bool = True) -> list[Path]:
-    """The pictures of a folder `in_order`, without masks and depth maps beside them, as 00_mask.jpg
-    beside 00.jpg. once: nor two photographs of one name, as 00.jpg and 00.webp.
+    """Lists the images in `folder`, sorted by `in_order`.
+
+    Skips the masks and depth maps that accompany an image, such as 00_mask.jpg next to 00.jpg.
+    once: also keep only one of two images with the same stem, such as 00.jpg and 00.webp.
     """
     files = list_frames(folder)
     named: dict[str, list[Path]] = {}
@@ -57,7 +60,7 @@ def list_photographs(folder: str | Path, once: bool = True) -> list[Path]:
 
 
 def name_of(file: Path) -> str:
-    """What a picture's name has in common with those of its mask and its depth map."""
+    """Returns the part of a file name that an image shares with its mask and its depth map."""
     stem = file.stem
     if Path(stem).suffix.lower() in IMAGES:  # 00.jpg.png
         stem = Path(stem).stem
@@ -66,14 +69,14 @@ def name_of(file: Path) -> str:
 
 
 def kind_of(file: Path) -> str:
-    """The rest of a picture's name, such as .jpg, mask.png or .jpg.png."""
+    """Returns the part of a file name that `name_of` drops, such as .jpg, mask.png or .jpg.png."""
     inner = Path(file.stem).suffix.lower()
     words = "".join(KIND.findall(file.stem)).lower()
     return words + (inner if inner in IMAGES else "") + file.suffix.lower()
 
 
 def colours_of(file: Path) -> int:
-    """The number of colours in a picture, few in masks; 0 where its name says that it is one."""
+    """Counts the distinct colours in an image; masks have few. 0 if the name matches MAP_NAME."""
     if MAP_NAME.search(file.stem):
         return 0
     with suppress(OSError, ValueError):
@@ -82,7 +85,7 @@ def colours_of(file: Path) -> int:
 
 
 def result_names(images: list[Path]) -> list[str]:
-    """Names for the results of images: theirs, or their paths where several bear one name."""
+    """Returns an output name per image: its stem, or its flattened path if the stem is shared."""
     stems = Counter(image.stem for image in images)
     paths = [re.sub("[/.]", "_", path) for path in relative_paths(images)]
     named = zip(images, paths, strict=True)
@@ -90,7 +93,10 @@ def result_names(images: list[Path]) -> list[str]:
 
 
 def relative_paths(paths: list[Path]) -> list[str]:
-    """Paths below the folder that holds them all, with /; on several drives, as C/photos/a.jpg."""
+    """Returns the paths relative to their common parent folder, with forward slashes.
+
+    Paths on different drives start with the drive letter, as in C/photos/a.jpg.
+    """
     whole = [system.with_slashes(os.path.abspath(path)) for path in paths]
     whole = [re.sub(r"^(\w):|^//", r"/\1", path) for path in whole]
     root = posixpath.commonpath([posixpath.dirname(path) for path in whole])

@@ -1,7 +1,7 @@
-"""Files of torch.save, read with `weights_only=True` on every supported PyTorch.
+"""Loads `torch.save` files with `weights_only=True` on every supported PyTorch version.
 
-Before PyTorch 2.6 a crafted file can run code even so (CVE-2025-32434). There, only the published
-networks are downloaded in this format, and the first local file gets a warning.
+Before PyTorch 2.6, a crafted file can still run code (CVE-2025-32434). On those versions, only the
+PUBLISHED networks may be downloaded in this format, and the first local file triggers a warning.
 nets/pretrained.py in each folder does the same for plain.py.
 """
 
@@ -24,13 +24,13 @@ PUBLISHED = ("ZhengGuangze/LBM", "yyfz233/Pi3", "yyfz233/Pi3X", "Ruicheng/moge-v
 PUBLISHED += ("Ruicheng/moge-2-vitl", *(f"Ruicheng/moge-2-vit{size}-normal" for size in "sbl"))
 PUBLISHED += ("flamehaze1115/wonder3d-v1.0", "lambdalabs/sd-image-variations-diffusers")
 RISK = "PyTorch before 2.6 can run code from a pickle file (CVE-2025-32434)"
-_OLD_FORMAT = bytes.fromhex("8a0a6cfc9c46f9206aa85019")  # the magic number that such files pickle
+_OLD_FORMAT = bytes.fromhex("8a0a6cfc9c46f9206aa85019")  # magic number of the pre-1.6 format
 _trusted: list[Path] = []
 _is_quiet = False
 
 
 def _scalar_in(module: str) -> Callable[..., Any]:
-    """NumPy's constructor of scalars, under the name that NumPy 1 or 2 stores it by."""
+    """Wraps NumPy's scalar constructor as `module`.scalar: NumPy 1 and 2 use different modules."""
     construct: Any = np.float64(0).__reduce__()[0]
 
     def scalar(*arguments: Any) -> Any:
@@ -41,7 +41,7 @@ def _scalar_in(module: str) -> Callable[..., Any]:
     return scalar
 
 
-# Beside weights, official training files hold NumPy scalars and their options
+# Official checkpoints also contain NumPy scalars and the training options
 HARMLESS: list[Any] = [argparse.Namespace, np.dtype, codecs.encode, set]
 HARMLESS += [_scalar_in("numpy.core.multiarray"), _scalar_in("numpy._core.multiarray")]
 HARMLESS += [type(np.dtype(kind)) for kind in "?bhilqBHILQefd"]
@@ -52,29 +52,32 @@ def is_safe() -> bool:
 
 
 def may_download(repository: str, file: str, revision: str | None = None) -> bool:
-    """A revision does not count as published, as it may be anybody's pull request."""
+    """Whether `file` is safe to download and load.
+
+    Only the main revision counts as published, since another may be anybody's pull request.
+    """
     is_published = repository in PUBLISHED and revision in (None, "main")
     return is_safe() or is_published or file.endswith((".safetensors", ".json"))
 
 
 def trust(path: Path) -> None:
-    """Do not warn of this file, or of those in this folder."""
+    """Suppresses the pickle warning for the file `path`, or for all files in the folder `path`."""
     _trusted.append(path.resolve())
 
 
 def stop_warning() -> None:
-    """For a run that resumes: it reads only its own files, and those that it began with."""
+    """Disables the pickle warning. A resumed run reads only its own files and initial weights."""
     global _is_quiet
     _is_quiet = True
 
 
 def load(path: str | Path, mmap: bool = False) -> Any:
-    """What a file holds, on the CPU: tensors, plain values and HARMLESS ones."""
+    """Loads a file onto the CPU, allowing only tensors, plain values and the HARMLESS types."""
     if is_safe():
         allowed = torch.serialization.safe_globals(HARMLESS)
     else:
         _warn(Path(path))
-        allowed = nullcontext()  # 2.4 can allow them only for good
+        allowed = nullcontext()  # PyTorch 2.4 can only allow these types permanently
         known = torch.serialization.get_safe_globals()
         torch.serialization.add_safe_globals([it for it in HARMLESS if it not in known])
     with allowed:
@@ -90,7 +93,7 @@ def _warn(path: Path) -> None:
 
 
 def old_format_advice(path: Path, error: Exception) -> str:
-    """What to do if `load` has refused a file for its format, as PyTorch 2.16 does; else ""."""
+    """Returns advice if `load` rejected a file's legacy format (as PyTorch 2.16 does); else ""."""
     if "zipfile format" not in str(error):
         return ""
     with path.open("rb") as file:

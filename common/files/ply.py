@@ -27,6 +27,9 @@ def write_ply(
 
 
 def masked(mask: np.ndarray, *maps: np.ndarray) -> list[np.ndarray]:
-    """values[mask] for maps (H, W, 3) and a mask (H, W), in a fifth of that indexing's time."""
+    """Returns `values[mask]` for each map (H, W, 3), 5x faster than boolean indexing.
+
+    mask: (H, W).
+    """
     index = np.flatnonzero(mask)
     return [values.reshape(-1, 3).take(index, 0) for values in maps]

@@ -1,4 +1,4 @@
-"""Writes PNG files of 16 bits, with text; and how PNG files hold depth and disparities."""
+"""Writes 16-bit PNG files with text chunks, and encodes depth and disparity for them."""
 
 import io
 from pathlib import Path
@@ -9,14 +9,15 @@ from PIL.PngImagePlugin import PngInfo, putchunk
 
 from .disk import write_bytes
 
-TINIEST = 1e-20  # depth that a PNG can hold, in any unit
+TINIEST = 1e-20  # the smallest depth that a PNG can store, in any unit
 
 
 def write_png16(
     path: str | Path, values: np.ndarray, text: dict[str, str] | None = None, level: int = 7
 ) -> None:
-    """Write (H, W) or (H, W, 3) RGB uint8 or uint16 with text chunks (tEXt, zTXt where long).
-    level: of the compression, from 1, fast, to 9.
+    """Writes (H, W) or (H, W, 3) RGB, uint8 or uint16, with text chunks (tEXt, or zTXt if long).
+
+    level: compression level, from 1 (fastest) to 9.
     """
     values = np.ascontiguousarray(values[..., ::-1]) if values.ndim == 3 else values
     data = cv2.imencode(".png", values, [cv2.IMWRITE_PNG_COMPRESSION, level])[1].tobytes()
@@ -32,13 +33,15 @@ def write_png16(
 def write_depth(
     path: str | Path, depth: np.ndarray, level: int = 7, whole_range: bool = False
 ) -> None:
-    """Write a depth map (H, W) in 16 bits: 0 unknown, 65535 infinitely far, else 1 + 65533 t where
-    the depth is near^(1 - t) * far^t, with `near` and `far` in text chunks. What is not positive
-    becomes unknown. As in the official code, depth is clipped to at least 1e-5, and to 1e5 times
-    the least value; the relative error is below 1e-4.
+    """Writes a depth map (H, W) as a log-encoded 16-bit PNG.
 
-    whole_range: clip at 1e-20 and 1e35 times instead, so that one stray value near 0 does not
-    flatten all that is far away. The error grows with the range, to at most 7e-4.
+    Code 0 is unknown, 65535 is infinitely far, and 1 + 65533 t is the depth near^(1 - t) * far^t,
+    with `near` and `far` stored in text chunks. Non-positive depth becomes unknown. As in the
+    official code, depth is clipped to at least 1e-5 and at most 1e5 * near. The relative error is
+    below 1e-4.
+
+    whole_range: clip to 1e-20 and 1e35 * near instead, so that one outlier close to 0 does not
+    flatten all distant depth. The error grows with the range, to at most 7e-4.
     """
     depth = np.asarray(depth, np.float32)
     known = np.isfinite(depth) & (depth > 0)
@@ -54,19 +57,22 @@ def write_depth(
 
 
 def encode_fsd(disparity: np.ndarray) -> np.ndarray:
-    """(H, W) pixels -> (H, W, 3) uint8 RGB: thousandths, as three digits in base 255; 0: none."""
+    """Encodes disparity (H, W), in pixels, as (H, W, 3) uint8 RGB.
+
+    The channels are the three base-255 digits of 1000 * disparity. 0 means invalid.
+    """
     code = in_steps(disparity, 1000).clip(0, 255**3 - 1).astype(np.int64)
     return np.stack([code // 65025, code // 255 % 255, code % 255], -1).astype(np.uint8)
 
 
 def encode_kitti(disparity: np.ndarray) -> np.ndarray:
-    """(H, W) pixels -> uint16, 256 steps a pixel; 0: none."""
+    """Encodes disparity (H, W), in pixels, as uint16 in units of 1/256 pixel. 0 means invalid."""
     known = np.isfinite(disparity) & (disparity > 0)
     return np.where(known, in_steps(disparity, 256).clip(1, 65535), 0).astype(np.uint16)
 
 
 def in_steps(disparity: np.ndarray, count: int) -> np.ndarray:
-    """Pixels in so many steps each, halves rounded up; 0 for what is not finite or above 0."""
+    """Returns `count * disparity` rounded half up, with 0 for non-finite or non-positive values."""
     disparity = np.asarray(disparity, np.float64)
     known = np.isfinite(disparity) & (disparity > 0)
     return np.floor(count * np.where(known, disparity, 0) + 0.5)

@@ -9,17 +9,18 @@ from pathlib import Path
 from .cells import escaped
 from .outputs import check_file, replacing
 
-_SCORES = re.compile(rb'"(per_video|per_pair|per_image|refined|mean)": ')  # one is in each file
+# Every JSON result file contains one of these keys
+_SCORES = re.compile(rb'"(per_video|per_pair|per_image|refined|mean)": ')
 
 
 def check_results(paths: Iterable[Path | None], *inputs: str | Path | None) -> None:
-    """Refuse result files that cannot be written, or would replace an input or a file in one."""
+    """Raises if a result file is not writable, or would overwrite an input or a file inside one."""
     for path in filter(None, paths):
         check_file(path, inputs, _holds_scores)
 
 
 def _holds_scores(path: Path) -> bool:
-    if path.suffix.lower() == ".csv":  # no data set has such a file
+    if path.suffix.lower() == ".csv":  # no data set contains a CSV file
         return True
     with open(path, "rb") as file:
         return file.read(4) in (b'{\n "', b"{\r\n ") and bool(_SCORES.search(file.read()))

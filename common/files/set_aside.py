@@ -1,4 +1,4 @@
-"""Where a command keeps the files that it replaces, if they may be the only copy."""
+"""Backs up the files that a command replaces, if they may be the only copy."""
 
 import filecmp
 import os
@@ -7,18 +7,18 @@ from collections.abc import Callable, Iterable
 from itertools import count
 from pathlib import Path
 
-SET_ASIDE = ".set_aside"  # hidden, so that no reader, index or pack sees it
+SET_ASIDE = ".set_aside"  # hidden, so that readers, indexing and packing ignore it
 
 
 class SetAside:
-    """The files that one command takes out of a data set, in SET/.set_aside/NUMBER."""
+    """Backup of the files that one command removes from a data set, in SET/.set_aside/NUMBER."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
         self._folder: Path | None = None
 
     def place(self, name: str) -> Path:
-        """Where to keep a file of the set. name: relative to the set."""
+        """Returns the backup path for `name`, a path relative to the data set."""
         if self._folder is None:
             folders = (self.root / SET_ASIDE / str(number) for number in count(1))
             self._folder = next(folder for folder in folders if not folder.exists())
@@ -26,7 +26,10 @@ class SetAside:
         return self._folder / name
 
     def keep(self, names: Iterable[str]) -> None:
-        """Call it before these files are removed or replaced, which must not be done in place."""
+        """Backs up the files `names`. Call it before removing or replacing them.
+
+        The backups are hard links where possible, so do not modify the originals in place.
+        """
         for name in names:
             try:
                 os.link((self.root / name).resolve(), self.place(name))
@@ -36,7 +39,7 @@ class SetAside:
     def keep_changed(
         self, old: list[str], stale: Iterable[str], stage: Path, sample_of: Callable[[str], str]
     ) -> None:
-        """`keep` all `old` files of each sample that has a stale one, or another one in `stage`."""
+        """Backs up all `old` files of each sample that has a stale file or differs in `stage`."""
         replaced = [name for name in old if (stage / name).is_file()]
         _, different, unread = filecmp.cmpfiles(self.root, stage, replaced, shallow=False)
         changed = set(map(sample_of, [*stale, *different, *unread]))

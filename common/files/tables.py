@@ -1,7 +1,7 @@
-"""Tables of numbers, lists of names and poses, as people, spreadsheets and programs write them.
+"""Reads numeric tables, name lists and poses, written by hand, by spreadsheets or by programs.
 
-A file has one separator, one decimal sign and one header, and quotes as in CSV. Empty cells stay;
-empty lines, comments after a # and a title do not count.
+A file has one separator, one decimal mark and one header, and uses CSV quoting. Empty cells are
+kept. Empty lines, # comments and a title line are ignored.
 """
 
 import re
@@ -17,8 +17,9 @@ from .cells import UNIT, Rows, cells_of, escaped, is_number, matrix_of, read_num
 from .cells import unescaped
 from .disk import tell_once
 
-TITLES = {"name", "names", "pair", "pairs", "file", "path", "image", "scene"}  # in a list of names
-# Other titles of the columns of points. An id or an index may count the points, and is no frame.
+# Column headers that a list of names may have
+TITLES = {"name", "names", "pair", "pairs", "file", "path", "image", "scene"}
+# Alternative headers in point tables. A bare "id" or "index" may number the points, not the frames
 SYNONYMS = {
     "frame": "frame | (query|start)?frames?(id|idx|index|no|nr|num|number)? | t|positiont|slice"
     " | time|timepoint|f|image|img|bild|bildnr|einzelbild|trame|imagen|fotograma|quadro",
@@ -30,8 +31,10 @@ SYNONYMS = {
 
 
 def read_table(path: str | Path, columns: int, names: Sequence[str] = ()) -> np.ndarray:
-    """(N, columns): the columns whose titles match these patterns. Without a header or without
-    patterns, the first columns with numbers. A column "frame" is returned counted from 0.
+    """Reads an (N, columns) array from the columns whose headers match the patterns `names`.
+
+    Without a header or `names`, takes the first numeric columns. A "frame" column is returned
+    zero-based.
     """
     titles, rows = read_cells(path, names)
     if titles and names:
@@ -39,7 +42,7 @@ def read_table(path: str | Path, columns: int, names: Sequence[str] = ()) -> np.
     else:
         numeric = np.mean([list(map(is_number, cells)) for cells in rows.values()], 0) >= 0.5
         if titles:
-            numeric &= np.array(titles) != ""  # these are pandas' numbers of the rows
+            numeric &= np.array(titles) != ""  # skip pandas' unnamed index column
         places = np.flatnonzero(numeric)[:columns]
     numbers = []
     for line, cells in rows.items():
@@ -65,7 +68,7 @@ def _first_frame(path: str | Path, titles: list[str], rows: Rows, column: int) -
     if title == "slice" and lowest < 1:
         remedy = "rename the column to frame if it is zero-based"
         raise ValueError(f"{path}: slice {lowest:g}, but ImageJ counts slices from 1: {remedy}")
-    # For a hyperstack ImageJ writes Frame. Its other columns and its row numbers identify it.
+    # For a hyperstack, ImageJ's header is "Frame". Detect ImageJ by the other columns and row index
     is_numbered = titles[0] == "" and next(iter(rows.values()))[0] == "1"
     is_imagej = is_numbered and bool({"area", "mean", "ch", "slice"} & set(titles))
     is_imagej |= {"area", "mean", "min", "max"} <= set(titles)
@@ -76,8 +79,10 @@ def _first_frame(path: str | Path, titles: list[str], rows: Rows, column: int) -
 
 
 def find_column(path: str | Path, titles: list[str], name: str) -> int:
-    """The column whose title matches a pattern. Of alternatives with " | " between them, the first
-    that matches counts. ValueError where no title does, or several.
+    """Returns the index of the column whose header matches the pattern `name`, or its SYNONYMS.
+
+    Alternatives separated by " | " are tried in order. Raises ValueError if no header matches, or
+    if several match the same alternative.
     """
     patterns = SYNONYMS.get(name, name).split(" | ")
     for pattern in patterns:
@@ -92,8 +97,9 @@ def find_column(path: str | Path, titles: list[str], name: str) -> int:
 
 
 def read_cells(path: str | Path, names: Sequence[str] = ()) -> tuple[list[str], Rows]:
-    """The titles of a table's columns, in small letters without units, or none; and its rows.
-    names: patterns, one of which a comment must have to count as a header.
+    """Returns (headers, rows) of a table. The headers are lowercase without units, or [] if absent.
+
+    names: patterns. A comment line counts as the header only if it contains a match for one.
     """
     text = storage.read_text(path)
     rows = split(text, ";\t ,")
@@ -104,7 +110,7 @@ def read_cells(path: str | Path, names: Sequence[str] = ()) -> tuple[list[str], 
         for cells in rows.values():
             cells[-1:] = filter(None, cells[-1:])
     width = Counter(map(len, numeric)).most_common(1)[0][0]
-    comment = re.match(r"(?:\s*#.*\n)*\s*#(.*)", text)  # the last one above the table
+    comment = re.match(r"(?:\s*#.*\n)*\s*#(.*)", text)  # the last comment line above the table
     titles = re.split(r"[\s,;]+", re.sub(r"\[.*?\]", "", comment[1]).strip()) if comment else []
     wanted = "|".join(SYNONYMS.get(name, name).replace(" ", "") for name in names) or ".*"
     if len(titles) != width or not any(re.fullmatch(wanted, plain(title)) for title in titles):
@@ -116,7 +122,7 @@ def read_cells(path: str | Path, names: Sequence[str] = ()) -> tuple[list[str], 
             break
         are_units = titles and all(map(UNIT.fullmatch, cells))
         if count == 0 and len(cells) in (width - 1, width) and not (are_units or is_heading):
-            titles = [""] * (width - len(cells)) + cells  # pandas and R: none for the rows' names
+            titles = [""] * (width - len(cells)) + cells  # pandas and R omit the index's header
         del rows[line]
     for line, cells in rows.items():
         if len(cells) != width:
@@ -129,13 +135,13 @@ def plain(title: str) -> str:
 
 
 def read_names(path: str | Path) -> list[str]:
-    """The names in a text file: its first column, or that below one of TITLES."""
+    """Reads a list of names from the column with a header in TITLES, or else the first column."""
     text = storage.read_text(path)
     column = 0
     names: list[str] = []
     for cells in cells_of(text.split("\n"), max(";\t,", key=text.count)).values():
         titles = [place for place, cell in enumerate(cells) if cell.lower() in TITLES]
-        if titles and len(names) < 2:  # there may be a title above
+        if titles and len(names) < 2:  # a title line may precede the header
             column = titles[0]
             names = []
         elif column < len(cells) and cells[column]:
@@ -144,7 +150,7 @@ def read_names(path: str | Path) -> list[str]:
 
 
 def names_as_text(path: Path, names: Sequence[str]) -> str:
-    """The content of a file for `read_names`."""
+    """Formats `names` as file content that `read_names` can read back."""
     return "".join(f"{escaped(name) if _is_csv(path) else name}\n" for name in names)
 
 
@@ -156,7 +162,7 @@ def _is_csv(path: str | Path) -> bool:
 
 
 def read_pose(path: str | Path) -> np.ndarray:
-    """A pose (4, 4) float64 of 3 x 4 or 4 x 4 finite numbers."""
+    """Reads a pose as (4, 4) float64 from a file with 3 x 4 or 4 x 4 finite numbers."""
     numbers = read_numbers(path, (12, 16))
     if len(numbers) not in (12, 16):
         raise ValueError(f"{path}: a pose needs 3 x 4 or 4 x 4 numbers, got {len(numbers)}")
@@ -167,7 +173,10 @@ def read_pose(path: str | Path) -> np.ndarray:
 
 
 def with_pose(folder: Path, frames: dict[str, Any]) -> tuple[list, list[str]]:
-    """The frames {name: ...} with a finite pose in pose/NAME.txt, and the others' faults."""
+    """Returns the frames that have a finite pose in pose/NAME.txt, and the errors of the others.
+
+    frames: {NAME: frame}.
+    """
     usable, faults = [], []
     for name, frame in frames.items():
         try:

@@ -1,5 +1,7 @@
-"""What an interrupted `convert` leaves in FOLDER/.written, so that it can continue, and so that
-readers can warn. Both files are written as the work goes on, so they also survive SIGKILL.
+"""Tracks the progress of `convert`, so that it can resume and readers can warn of incomplete data.
+
+The journal and the list of unfinished sources are in FOLDER/.written. Both are written during the
+conversion, so they survive even SIGKILL.
 """
 
 import json
@@ -11,7 +13,7 @@ from typing import Any
 
 from .disk import is_full, tell_once, write_whole
 
-_PENDING = ".written/unfinished"  # the sources of conversions that have not ended
+_PENDING = ".written/unfinished"  # lists the sources whose conversion has not finished
 _running: set[str] = set()  # the folders that this process is converting into
 
 
@@ -31,8 +33,10 @@ def append_lines(path: Path, values: Iterable[Any]) -> None:
 
 
 class Journal:
-    """The finished samples of the item that is being written into `folder`. Those of an earlier
-    attempt count if it had the same `job`, they are still `wanted`, and their files are there.
+    """Records the finished samples of the item that is being written into `folder`.
+
+    A sample from an earlier attempt is reused if that attempt had the same `job`, the sample is
+    still `wanted`, and its files exist with the recorded sizes.
     """
 
     def __init__(
@@ -40,8 +44,8 @@ class Journal:
     ) -> None:
         self.path = path
         self.folder = folder
-        self.finished: dict[str, Any] = {}  # of earlier attempts: {sample: its result}
-        self.files: set[str] = set()  # of those samples
+        self.finished: dict[str, Any] = {}  # {sample: result}, from earlier attempts
+        self.files: set[str] = set()  # the files of those samples
         self._job = job
         kept = []
         for line in read_lines(path):
@@ -67,8 +71,9 @@ def _size(path: Path) -> int | None:
 
 @contextmanager
 def marked_unfinished(folder: Path, names: Iterable[str], gone: Iterable[str]) -> Iterator[None]:
-    """Mark a data set as unfinished until the block has converted these sources, or refused them.
-    gone: sources that no longer exist, so that no conversion could finish them.
+    """Marks a data set as unfinished until the block has converted or rejected the sources `names`.
+
+    gone: sources that no longer exist. They are unmarked too, as no conversion could finish them.
     """
     path = folder / _PENDING
     names = set(names)
@@ -103,7 +108,7 @@ def is_unfinished(folder: Path) -> bool:
 
 
 def warn_if_unfinished(root: Path) -> None:
-    """Warn if a data set, or the one that it is a part of, is incomplete."""
+    """Warns if the data set at `root`, or at its parent folder, is incompletely converted."""
     for folder in (root, root.parent):
         if is_unfinished(folder) and os.path.realpath(folder) not in _running:
             fault = "is incomplete: its conversion was interrupted or is still running"

@@ -40,8 +40,8 @@ _NARROW_GAMUTS = (0, 1, 2, 3, 4, 5, 6, 7)  # the primaries of BT.709 and BT.601,
 _HDR_TRANSFERS = (16, 18)  # PQ and HLG
 
 _TIMEOUT = 30.0  # seconds that a server may take to answer
-_TICKS = 360_000  # per second in a written video; frames at the usual rates last whole ticks
-_LONGEST_SIDE = 16_384  # that libx264 encodes
+_TICKS = 360_000  # ticks per second in written videos; a multiple of the common frame rates
+_LONGEST_SIDE = 16_384  # libx264's limit, in pixels
 
 
 class Frame(NamedTuple):
@@ -58,9 +58,9 @@ def read_video(path: str | Path) -> Iterator[np.ndarray]:
     unless a file has that name, a pattern such as `frames/%06d.png` or a URL, whose server has 30
     seconds to answer.
 
-    The infer.py scripts read files in the same way, and pi3's also URLs. Their times count from the
-    first frame. If the pixels are not square (DV, HDV, AVCHD), moge and pi3 stretch the frames,
-    while lbm's coordinates refer to the stored pixels.
+    The infer.py scripts read files in the same way, and pi3's script also reads URLs. They measure
+    time from the first frame. If the pixels are not square (DV, HDV, AVCHD), moge and pi3 stretch
+    the frames, while lbm's coordinates refer to the stored pixels.
     """
     for frame in VideoReader(path, keep_open=True).frames():
         yield frame.image
@@ -84,7 +84,7 @@ class VideoReader:
     path: if no such file exists, also a URL, or a pattern of numbered images such as `%06d.png`;
     numbers that are padded with spaces are not supported.
     square_pixels: stretch the frames to `display_size` if the file's pixels are not square.
-    keep_open: until the first `frames` has ended, for a stream that can be opened only once.
+    keep_open: keep the file open for the first `frames` call, for streams that open only once.
 
     size          (height, width) of the frames
     display_size  (height, width) with square pixels
@@ -109,7 +109,8 @@ class VideoReader:
             first = head or next(filter(None, frames), None)
             if first is None:
                 raise ValueError(f"{path}: no frame can be decoded: it may be damaged or truncated")
-            is_raw = first.pts is None or container.format.name == "dv"  # these have no mean rate
+            # Raw streams and DV have no average frame rate
+            is_raw = first.pts is None or container.format.name == "dv"
             self.fps = float((not is_raw and stream.average_rate) or stream.guessed_rate or 25)
             self._announced = stream.frames or round((container.duration or 0) / 1e6 * self.fps)
             self._first_stamp = _timestamp(stream, first)
@@ -123,7 +124,7 @@ class VideoReader:
         if is_transposed:
             height, width = width, height
             self.pixel_aspect = 1 / self.pixel_aspect
-        if abs(self.pixel_aspect - 1) < 0.005:  # left by a resize to even sides
+        if abs(self.pixel_aspect - 1) < 0.005:  # rounding error from a resize to even dimensions
             self.pixel_aspect = 1.0
         self.display_size = (
             max(height, round(height / self.pixel_aspect)),
@@ -139,8 +140,10 @@ class VideoReader:
             tell_once(f"{path}: its pixels are not square: {effect}")
 
     def frames(self, numbers: Container[int] | None = None) -> Iterator[Frame]:
-        """All frames, or those with these numbers, such as a range. The others are decoded, which
-        keeps the numbers exact, but not converted. Warns at the end if the file is damaged.
+        """Yields all frames, or only those in `numbers` (such as a range).
+
+        Skipped frames are still decoded, to keep the numbering exact, but not converted to RGB.
+        Warns at the end if the file is damaged.
         """
         with closing(_Converter(self.size, *self._orientation)) as convert:
             for number, (time, frame) in enumerate(self._timed()):
@@ -150,8 +153,9 @@ class VideoReader:
                     yield Frame(number, time, image)
 
     def seek(self, time: float) -> Iterator[np.ndarray]:
-        """The images from the frame at this time on, without decoding the video from its start.
-        In a file without an index or with wrong timestamps, they may be other ones, or none.
+        """Yields the images from `time` seconds on, without decoding the video from its start.
+
+        If the file has no index or wrong timestamps, this may yield the wrong frames, or none.
         """
         if self._first_stamp is None:
             return
@@ -166,7 +170,7 @@ class VideoReader:
             def lead(frame: av.VideoFrame) -> float:
                 return wanted - (_timestamp(stream, frame) or 0)
 
-            for margin in (0, 1, 4, 16):  # seconds: MPEG-TS lands behind the keyframe that it needs
+            for margin in (0, 1, 4, 16):  # seconds: MPEG-TS seeks past the required keyframe
                 container.seek(round((wanted - margin) / (stream.time_base or 1)), stream=stream)
                 frames = filter(None, _decode(container, stream))
                 first = next(frames, None)
@@ -176,8 +180,9 @@ class VideoReader:
                     return
 
     def count(self) -> int:
-        """`length`, or else the number of packets, which needs no decoding. A damaged file, or one
-        with a packet for each field, has fewer frames than packets.
+        """Returns the number of frames without decoding: `length`, or else the number of packets.
+
+        The packet count is too high for a damaged file, or one with a packet per interlaced field.
         """
         if self.length is not None:
             return self.length
@@ -189,7 +194,7 @@ class VideoReader:
 
     @contextmanager
     def _decoding(self) -> Iterator[tuple[av.VideoStream, Iterator[av.VideoFrame | None]]]:
-        """The stream, and what `_decode` gives from its start."""
+        """Yields the video stream and its `_decode` iterator, positioned at the first frame."""
         if self._opened:
             stack, stream, frames = self._opened
             self._opened = None
@@ -253,8 +258,10 @@ class _Converter:
         return cv2.cvtColor(image, cv2.COLOR_BGR2RGB)  # FFmpeg's rgb24 rounds 10 bits differently
 
     def close(self) -> None:
-        """Free the filter, which is a reference cycle. A forked process that collected it would
-        wait forever for its threads. Without threads, a frame of 1080p takes 0.2 s.
+        """Frees the filter graph now, since it is part of a reference cycle.
+
+        A forked process that garbage-collected the graph would wait forever for its threads.
+        Disabling the threads is too slow: a 1080p frame then takes 0.2 s.
         """
         if self.colour_map is not None:
             self.colour_map = None
@@ -262,7 +269,7 @@ class _Converter:
 
 
 def _colour_map(frame: av.VideoFrame) -> Graph:
-    """A filter from HDR or a wide gamut to BT.709, which PyAV 17's reformatter does not convert."""
+    """Builds a filter graph from HDR or wide gamut to BT.709; PyAV 17's reformatter cannot."""
     options = "flags=bicubic:in_chroma_loc=left:out_primaries=bt709"
     if frame.color_trc in _HDR_TRANSFERS:
         options += ":out_transfer=bt709"
@@ -279,7 +286,7 @@ def _colour_map(frame: av.VideoFrame) -> Graph:
 
 @contextmanager
 def _open(path: str | Path) -> Iterator[tuple[InputContainer, av.VideoStream]]:
-    """The file and its first video stream. ValueError names the file."""
+    """Yields the container and its first video stream, or raises a ValueError with the path."""
     av = _av()
     url, options, timeout = _url(path), {}, None
     if os.path.lexists(path):
@@ -310,15 +317,15 @@ def _open(path: str | Path) -> Iterator[tuple[InputContainer, av.VideoStream]]:
         is_text = container.format.name == "tty"  # FFmpeg would render it
         if is_text or not streams or streams[0].codec_context is None:
             raise ValueError(f"{path}: no video stream: it is not a video, or it is damaged")
-        # With PyAV's log on, as importing an older torchvision leaves it, closing a decoder
-        # deadlocks while one of its frame threads waits for the interpreter's lock to log
+        # If PyAV's logging is on (importing an older torchvision enables it), closing a decoder
+        # deadlocks when one of its frame threads is waiting for the GIL in order to log
         is_logging = av.logging.get_level() is not None
         streams[0].codec_context.thread_type = "SLICE" if is_logging else "AUTO"
         yield container, streams[0]
 
 
 def _decode(container: InputContainer, stream: av.VideoStream) -> Iterator[av.VideoFrame | None]:
-    """The frames of a stream, and None for each error. Like a player, it continues after one."""
+    """Yields the frames of `stream`. After a decoding error, yields None and continues."""
     failure = _av().FFmpegError
     packets = (packet for packet in container.demux(stream) if packet.size)
     while True:
@@ -336,17 +343,20 @@ def _decode(container: InputContainer, stream: av.VideoStream) -> Iterator[av.Vi
 
 
 def _timestamp(stream: av.VideoStream, frame: av.VideoFrame) -> float | None:
-    """A frame's time in seconds by the file's clock. AVI stores only the times of decoding."""
+    """Returns a frame's timestamp in seconds. For AVI, which has no PTS, this is the DTS."""
     ticks = frame.dts if stream.container.format.name == "avi" else frame.pts
     return None if ticks is None else float(ticks * (stream.time_base or 0))
 
 
 def _indexed_length(container: InputContainer, stream: av.VideoStream) -> int | None:
-    """The frames in the index of an MP4 or MOV file that its edit list shows and that it holds."""
+    """Counts the frames in the index of an MP4 or MOV file; returns None if there is no index.
+
+    Excludes frames that the edit list hides or that lie beyond the end of the file.
+    """
     if "mp4" not in container.format.name or not stream.frames:  # fragments have no common index
         return None
     size = container.size or 0
-    if size <= 0:  # a pipe, or a server that does not report it
+    if size <= 0:  # a pipe, or a server that does not report the size
         return None
     entries = stream.index_entries
     return sum(not entry.is_discard and entry.pos + entry.size <= size for entry in entries)
@@ -364,8 +374,9 @@ def _orientation(frame: av.VideoFrame) -> tuple[bool, list[int]]:
 
 
 def is_cut_short(path: str | Path) -> bool:
-    """Whether a file of AVI, Matroska or MP4 ends before the end that it announces. PyAV
-    reaches the end of such a file without an error.
+    """Whether an AVI, Matroska or MP4 file is shorter than its headers declare.
+
+    PyAV reads such a truncated file to its end without an error.
     """
     size = Path(path).stat().st_size
     with open(path, "rb") as file:
@@ -374,7 +385,7 @@ def is_cut_short(path: str | Path) -> bool:
             return 8 + int.from_bytes(start[4:8], "little") > size
         if start.startswith(b"\x1a\x45\xdf\xa3"):
             place = start.find(b"\x18\x53\x80\x67") + 4  # the segment, and then its length
-            count = 9 - start[place].bit_length()  # bytes, of which 7 bits each count
+            count = 9 - start[place].bit_length()  # bytes in the length field, 7 data bits each
             unknown = 2 ** (7 * count) - 1
             length = int.from_bytes(start[place : place + count], "big") & unknown
             return length != unknown and place + count + length > size
@@ -402,7 +413,7 @@ class Mp4Writer:
     def __init__(self, path: str | Path, size: tuple[int, int], fps: float) -> None:
         self.path = Path(path)
         self._interval = max(1, round(_TICKS / fps))
-        self._ticks: int | None = None  # of the last frame
+        self._ticks: int | None = None  # timestamp of the last frame
         self._is_open = True
         self._lock = Lock()  # FFmpeg crashes if one thread closes the file while another encodes
         factor = min(1, _LONGEST_SIDE / max(size))
@@ -419,7 +430,7 @@ class Mp4Writer:
         codec.width = 2 * math.ceil(width / 2)
         codec.pix_fmt = "yuv420p"
         stream.time_base = codec.time_base = Fraction(1, _TICKS)
-        # What OpenCV converts to, in 3 ms at 1080p against FFmpeg's 7: BT.601 with limited range
+        # Limited-range BT.601, as OpenCV's conversion produces (3 ms at 1080p; FFmpeg's takes 7)
         codec.colorspace = 6
         codec.color_range = 1
         codec.color_primaries = 1  # BT.709
@@ -459,12 +470,12 @@ class Mp4Writer:
 
     def _encode(self, frame: av.VideoFrame | None) -> None:
         for packet in self._stream.encode(frame):
-            packet.duration = self._interval  # counts only for the last frame
+            packet.duration = self._interval  # matters only for the last frame
             self._container.mux(packet)
 
     @contextmanager
     def _reporting(self) -> Iterator[None]:
-        """Turn FFmpeg's errors into one that names the file, and leave no unplayable file."""
+        """Re-raises FFmpeg errors as an OSError with the path, and deletes the unplayable file."""
         try:
             yield
         except _av().FFmpegError as error:
@@ -479,7 +490,7 @@ class Mp4Writer:
 
 
 def _url(path: str | Path) -> str:
-    """Without `file:`, FFmpeg takes whatever precedes a colon in a name for a protocol."""
+    """Prefixes `file:`, so that FFmpeg does not take the text before a colon for a protocol."""
     return f"file:{path}"
 
 

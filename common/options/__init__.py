@@ -1,3 +1,4 @@
-"""Rules for options beyond parsing them: help, presets, precedence, settings stored with weights.
-Imports no other subfolder.
+"""Option handling beyond parsing: help, presets, precedence, and settings stored with weights.
+
+Of the other subfolders of common/, it imports only files/.
 """

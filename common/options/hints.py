@@ -1,4 +1,4 @@
-"""What the trainers say about their options: the start of --help, and hints for unknown keys."""
+"""Help on options: the shared first part of --help, and hints for unknown config keys."""
 
 from collections.abc import Mapping, Sequence
 from fnmatch import fnmatchcase
@@ -21,7 +21,7 @@ Options of all five trainers:
   --overfit             repeat the first step's batches, to check that the loss falls
   --workspace OUT       run folder; rerun the same command to resume"""
 
-# What other trainers call their options, by topic. The first match counts.
+# Option names that other trainers use, by topic. The first matching topic wins.
 _TOPICS = {
     "output": "out output out_dir outdir output_dir save_dir log_dir logdir name",
     "resume": "resume resume_from* auto_resume",
@@ -45,7 +45,7 @@ _TOPICS = {
     "pretrained": "resnet18 backbone_weights encoder_weights cnn_checkpoint vit_checkpoint",
     "preserve": "preserve train_visibility",
 }
-# The answers that hold in all five. Each folder's command_line.py has the others.
+# Hints that apply to all five trainers. Each trainer's command_line.py adds its own.
 _ANSWERS = {
     "output": "--workspace sets the run's folder",
     "resume": "run the same command again to resume; --checkpoint selects another step or run",
@@ -64,7 +64,10 @@ _ANSWERS = {
 
 
 def answer(key: str, answers: Mapping[str, str]) -> str:
-    """How a trainer does what `key` does elsewhere, or "". answers: its own, by topic."""
+    """Returns a hint on this trainer's equivalent of another trainer's option `key`, or "".
+
+    answers: this trainer's own hints, by topic.
+    """
     for topic, patterns in _TOPICS.items():
         if any(fnmatchcase(key, pattern) for pattern in patterns.split()):
             return answers.get(topic) or _ANSWERS.get(topic, "")
@@ -72,8 +75,9 @@ def answer(key: str, answers: Mapping[str, str]) -> str:
 
 
 def suggestion(key: str, names: Mapping[str, str]) -> str:
-    """A question that names the options which `key` misspells, or gives without their section; ""
-    if there are none. names: {accepted name: its option}.
+    """Returns "did you mean ...?" if `key` is misspelled or lacks its section, otherwise "".
+
+    names: {accepted name: the option that it sets}.
     """
     parts = key.split(".")
     whole = [name for name in names if _is_typo(parts, name.split("."))]
@@ -91,7 +95,10 @@ def _is_typo(typed: Sequence[str], known: Sequence[str]) -> bool:
 
 
 def _is_near(typed: str, known: str) -> bool:
-    """Whether they differ by one added, missing, wrong or moved letter, other than the first."""
+    """Whether two names differ by at most one added, missing, wrong or moved letter.
+
+    Their first letters must match.
+    """
     typed, known = _letters(typed), _letters(known)
     if max(len(typed), len(known)) < 4:
         return typed == known

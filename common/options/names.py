@@ -1,5 +1,6 @@
-"""The trainers' options that take a path or a name. YAML would read `2024_01` as a number and cut
-`run #2` short, so their values stay as they were written.
+"""Options whose value is a path or a name, and must be kept exactly as written.
+
+YAML would otherwise parse `2024_01` as a number, and treat the end of `run #2` as a comment.
 """
 
 from collections.abc import Callable, Sequence
@@ -7,7 +8,7 @@ from fnmatch import fnmatchcase
 
 import yaml
 
-OptionOf = Callable[[str], str]  # the option that a dotted key of a YAML text sets
+OptionOf = Callable[[str], str]  # maps a dotted key in a YAML document to the option that it sets
 
 _STRING = "tag:yaml.org,2002:str"
 _NULL = ("", "~", "null", "Null", "NULL")
@@ -16,10 +17,10 @@ _OFF = ("off", "false", "no", "[]")
 _SETS = ("tartanair", "scannet", "co3d", "wai", "vggt_omega", "sintel", "seven_scenes", "nrgbd")
 _SETS += ("dtu", "eth3d", "re10k", "folder")
 _PUBLIC = ("data.wai", "data.vggt_omega")
-# These also take a list of names
+# Options that also accept a list of names
 _LISTS = ("init_allow", "lora_layers", "trainable_modules", *(f"{it}.masks" for it in _PUBLIC))
 _LISTS += ("*datasets.*.exclude", "*datasets.*.index")
-# These can be turned off
+# Options that can be turned off
 _OPTIONAL = ("init", "checkpoint", "backbone_weights", "encoder_weights", "resnet18")
 _OPTIONAL += ("vit_checkpoint", "cnn_checkpoint", "vggt_path", "sky.ckpt", "parts.*")
 _OPTIONAL += ("remote_cache", "data.cache", "data.object_list", "data.invalid_list")
@@ -41,7 +42,7 @@ def takes_list(key: str) -> bool:
 
 
 def value_of(key: str, text: str) -> str | bool | None:
-    """The text itself, unless it says null, or turns off an option that can be off."""
+    """Returns `text` unchanged, or None for null, or False if it turns off an optional `key`."""
     if text in _NULL:
         return None
     is_off = text.lower() in _OFF or (text == "0" and key.endswith("cache"))
@@ -51,14 +52,15 @@ def value_of(key: str, text: str) -> str | bool | None:
 
 
 def keep_as_written(root: yaml.Node, option_of: OptionOf) -> None:
-    """Tag the paths and names in a composed YAML text as strings, and so its top-level keys."""
+    """Tags the paths, names and top-level keys in a composed YAML document as strings."""
     seen: set[yaml.Node] = set()
 
     def visit(node: yaml.Node, key: str) -> yaml.Node:
         if isinstance(node, yaml.ScalarNode):
             option = option_of(key)
             if takes_name(option) and value_of(option, node.value):
-                return yaml.ScalarNode(_STRING, node.value)  # aliases keep theirs
+                # Return a new node, so that YAML aliases of this one keep their tag
+                return yaml.ScalarNode(_STRING, node.value)
         elif node not in seen:
             seen.add(node)
             if isinstance(node, yaml.SequenceNode):

@@ -1,4 +1,4 @@
-"""Options that adapt another option to the data, unless the user has set that one."""
+"""Lets a user's explicit value win over a switch that would adapt that option to the data."""
 
 from collections.abc import Sequence
 from fnmatch import fnmatchcase
@@ -9,9 +9,11 @@ from ..files.disk import tell_once
 
 
 def yield_to(cfg: Config, switch: str, *keys: str, shipped: Sequence[object] = ()) -> None:
-    """Turn off a switch that a config file has set, if a later file or the command line sets one of
-    these keys, or a part of it. A key may have * for the number of an entry. Warn if the switch's
-    own file sets one, except to its default or to one of the `shipped` values of own.yaml.
+    """Turns off `switch` if a later config file or the command line sets one of `keys`.
+
+    This only applies if a config file has set `switch`. Setting a subkey counts too, and * in a key
+    matches a list index. Warns if the file that sets `switch` also sets one of `keys`, unless to
+    its default or to one of the `shipped` values of own.yaml.
     """
     option = cfg.last_given(switch)
     if option is None or option.typed:

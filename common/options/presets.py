@@ -1,9 +1,9 @@
-"""Which recipe of a config file applies to a run: its section `small`, `base`, or none.
+"""Selects the preset of a config file that applies to a run: section `small`, `base`, or none.
 
-A new run gets the section of the included model that its initial weights descend from. A resumed
-run keeps the one that it began with. Where an upgrade has changed the folder's own.yaml since then,
-the run takes those options from its checkpoint; configs/earlier.yaml lists them. A user's edits of
-other options apply as always.
+A new run gets the preset of the included model that its initial weights were derived from. A
+resumed run keeps the preset that it started with. If an upgrade has since changed options in the
+trainer's own.yaml, the run reads those options from its checkpoint; configs/earlier.yaml lists
+them. The user's edits to other options apply as usual.
 """
 
 from collections.abc import Callable, Mapping
@@ -12,14 +12,15 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 INCLUDED = ("small", "base")
-EARLIER_BASE = "base_until_0_10"  # in earlier.yaml and in copies of 0.11's own.yaml; else `base`
+# A section of earlier.yaml and of copies of 0.11's own.yaml. Files without it fall back to `base`
+EARLIER_BASE = "base_until_0_10"
 NAMES = (*INCLUDED, EARLIER_BASE)
 _Options = Mapping[str, Any]
 _Read = Callable[[Path], _Options]
 
 
 class Resumed(NamedTuple):
-    """The run that a command continues."""
+    """The run that a command resumes."""
 
     weights: Path
     options: dict[str, Any]  # nested, as in a config file
@@ -29,7 +30,10 @@ class Resumed(NamedTuple):
 def section_of(
     options: _Options, run: Resumed | None, ancestor_of: Callable[[str], str] | None
 ) -> str:
-    """`choose`, for a command that continues this run."""
+    """Returns the name of the preset to use: one of NAMES, or "none".
+
+    options: the command's top-level options. run: the run that it resumes, if any.
+    """
     asked = options.get("init_section") or "auto"
     if asked not in ("auto", "none", *NAMES):
         raise ValueError(f"init_section must be auto, small, base or none, not {asked}")
@@ -37,7 +41,7 @@ def section_of(
         return asked
     init = (run.options if run else options).get("init")
     stored = run.options.get("init_section", "auto") if run else None
-    if stored == "auto":  # up to 0.10, the name alone chose the section
+    if stored == "auto":  # up to version 0.10, only the value of `init` selected the preset
         return {"small": "small", "base": EARLIER_BASE}.get(init or "", "none")
     if stored:
         return stored
@@ -45,12 +49,12 @@ def section_of(
         return str(init)
     if not init or ancestor_of is None:
         return "none"
-    weights = run.weights if run else init  # those that a run started from may be gone
+    weights = run.weights if run else init  # a resumed run's initial weights may no longer exist
     return ancestor_of(str(weights))
 
 
 def take(tree: dict[str, Any], name: str) -> dict[str, Any]:
-    """Remove all sections from the content of a file, and return the one of this name."""
+    """Removes all preset sections from the parsed file `tree`, and returns the section `name`."""
     if name == EARLIER_BASE and name not in tree:
         name = "base"
     found = {key: tree.pop(key, None) for key in NAMES}
@@ -61,7 +65,7 @@ def take(tree: dict[str, Any], name: str) -> dict[str, Any]:
 
 
 def resumed_run(options: _Options, read: _Read) -> Resumed | None:
-    """The run that a command continues; None if it starts at step 0."""
+    """Returns the run that a command with these options resumes, or None if it starts at step 0."""
     which = str(options.get("checkpoint") or "none")
     if which == "latest" and not options.get("auto_resume", True):
         which = "none"
@@ -81,7 +85,7 @@ def resumed_run(options: _Options, read: _Read) -> Resumed | None:
 
 
 def _run_in(folder: Path, step: str, read: _Read) -> Resumed | None:
-    """The run in a folder of checkpoints, at this step if there is one, else at its last."""
+    """Returns the run in a checkpoint folder, at `step` if that exists, else at its last step."""
     steps = {int(path.stem): path for path in folder.glob("*.pt") if path.stem.isdigit()}
     if not any(steps):
         return None
@@ -91,7 +95,7 @@ def _run_in(folder: Path, step: str, read: _Read) -> Resumed | None:
     record = next(filter(None, map(_record_of, paths)), {})
     options = _nested(record.get("options", {}))
     file = folder.with_name("config.yaml")
-    if file.is_file():  # also has the options that do not change the weights
+    if file.is_file():  # unlike the record, it also has the options that do not affect training
         options = _merged(read(file), options)
     elif options:
         options["checkpoint"] = record["checkpoint"]
@@ -103,18 +107,21 @@ def _run_in(folder: Path, step: str, read: _Read) -> Resumed | None:
 
 
 def _record_of(weights: Path) -> dict[str, Any]:
-    """The `Record` of a checkpoint; {} before format 3, and for damage, which the run reports."""
-    import torch  # slow, and a configuration without a run does not need it
+    """Returns a checkpoint's `Record` as a dict.
+
+    Returns {} for checkpoints before format 3, and for damaged files, which the run reports later.
+    """
+    import torch  # slow to import, and only needed if there is a run to resume
 
     path = weights.with_stem(f"{weights.stem}_optimizer")
-    for mmap in (True, False):  # without it, older versions of PyTorch read all tensors
-        with suppress(Exception):  # a damaged archive raises anything
+    for mmap in (True, False):  # without mmap, older versions of PyTorch read all tensors
+        with suppress(Exception):  # a damaged archive can raise any exception
             return torch.load(path, "meta", weights_only=True, mmap=mmap).get("record", {})
     return {}
 
 
 def _nested(leaves: _Options) -> dict[str, Any]:
-    """The reverse of `config.flatten` with `lists`."""
+    """The inverse of `config.flatten(..., lists=True)`."""
     tree: dict[str, Any] = {}
     for name in dict.fromkeys(key.partition(".")[0] for key in leaves):
         prefix = f"{name}."
@@ -126,7 +133,7 @@ def _nested(leaves: _Options) -> dict[str, Any]:
 
 
 def _merged(tree: _Options, over: _Options) -> dict[str, Any]:
-    """Nested options, with those of `over` in their place."""
+    """Merges two nested dicts of options recursively. Values in `over` win."""
     merged = dict(tree)
     for key, value in over.items():
         are_sections = isinstance(value, dict) and isinstance(tree.get(key), dict)

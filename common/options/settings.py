@@ -1,23 +1,23 @@
-"""How weights are to be run: iterations, refinement, sampling steps and the like.
+"""Inference settings: the number of iterations, refinement, sampling steps and the like.
 
-A run stores them with its weights, under the key "inference". An option overrides them, and weights
-without them get the script's defaults.
+A run stores them with its weights, under the key "inference". Command-line options override them.
+Weights without stored settings use the script's defaults.
 """
 
 from argparse import Namespace
 from collections.abc import Mapping
 from typing import Any
 
-Settings = Mapping[str, Any]  # by the names of the scripts' options
+Settings = Mapping[str, Any]  # keyed by the scripts' option names
 
 
 def choose(defaults: Settings, stored: Settings, given: Settings) -> dict[str, Any]:
-    """For each key of `defaults`: the given value unless that is None, else the stored one."""
+    """For each key of `defaults`, picks `given` (unless None), else `stored`, else the default."""
     return {key: _find(key, defaults, stored, given)[0] for key in defaults}
 
 
 def describe(defaults: Settings, stored: Settings, given: Settings) -> str:
-    """What `choose` returns and where each value is from, in one line."""
+    """Returns one line that lists the values from `choose` and the source of each."""
     by_origin: dict[str, list[str]] = {}
     for key in defaults:
         value, origin = _find(key, defaults, stored, given)
@@ -27,7 +27,7 @@ def describe(defaults: Settings, stored: Settings, given: Settings) -> str:
 
 
 def fill_in(args: Namespace, defaults: Settings, stored: Settings) -> str:
-    """Set a script's options to what `choose` returns. Returns the line of `describe`."""
+    """Updates `args` with the values from `choose`. Returns the line from `describe`."""
     line = describe(defaults, stored, vars(args))
     vars(args).update(choose(defaults, stored, vars(args)))
     return line

@@ -1,13 +1,13 @@
-"""Options of the official trainers that are ignored here. That is right only at one value."""
+"""Warnings for ignored options of the official trainers, of which only one value is supported."""
 
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-Usual = Mapping[str, tuple[Any, str]]  # {official name: (the value that holds here, what to do)}
+Usual = Mapping[str, tuple[Any, str]]  # {official name: (the supported value, advice for the user)}
 
 
 def warnings_of(ignored: Mapping[str, Any], usual: Usual) -> Iterator[str]:
-    """A line for each ignored option, by its dotted name, that has another value."""
+    """Yields a warning for each unsupported value in `ignored`, a dict {dotted name: value}."""
     for name, value in ignored.items():
         expected, remedy = usual.get(name, (value, ""))
         if value != expected:

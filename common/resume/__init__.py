@@ -1,3 +1,4 @@
-"""What a checkpoint records about its run, and whether a command resumes that run.
-Of the other subfolders, it imports files/ and zoo/.
+"""Resuming: the run metadata in a checkpoint, and the rules for when a command resumes that run.
+
+Of the other subfolders of common/, it imports only files/, options/, runtime/ and zoo/.
 """

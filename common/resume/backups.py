@@ -1,5 +1,6 @@
-"""Starting over or going back deletes nothing: what a run displaces goes to WORKSPACE/earlier_N/,
-which is a run's folder like any other.
+"""Backups, so that restarting a run or going back to an earlier step deletes nothing.
+
+Files that would be replaced are moved to WORKSPACE/earlier_N/, which is itself a normal run folder.
 """
 
 import os
@@ -15,7 +16,7 @@ from ..files.disk import write_whole
 from .record import config_at, earlier_configs
 
 _LOGS = ("config.yaml", "log.txt", "metrics.jsonl", "tb")
-# What a run writes to. It only adds files to tb/
+# The paths that a run may overwrite. tb/ is not among them, as a run only adds files to it
 _WRITTEN = ("config.yaml", "config_until_*.yaml", "log.txt", "metrics.jsonl", "vis/step_*")
 _WRITTEN += ("vis/gt", "checkpoint/latest.pt", "checkpoint/" + 8 * "[0-9]" + "*.pt")
 _WRITTEN += (source.LAUNCHES,)
@@ -23,20 +24,23 @@ _FIRST_LINE = re.compile(rb"^[\d-]+ [\d:]+ steps \d+ to \d+, each of", re.MULTIL
 
 
 def next_folder(workspace: Path) -> Path:
-    """The first earlier_N that is not there yet."""
+    """Returns the first WORKSPACE/earlier_N that does not exist yet."""
     folders = (workspace / f"earlier_{number}" for number in count(1))
     return next(folder for folder in folders if not folder.exists())
 
 
 def move(paths: Iterable[Path], earlier: Path) -> None:
-    """Move those of a workspace's files and folders that exist."""
+    """Moves files and folders of a workspace to the backup folder `earlier`, if they exist."""
     for path in paths:
         if path.exists():
             shutil.move(path, _target(path, earlier))
 
 
 def copy(paths: Iterable[Path], earlier: Path) -> None:
-    """Copy those that exist. Weights are never changed in place, so a hard link does for them."""
+    """Copies files and folders of a workspace to the backup folder `earlier`, if they exist.
+
+    Weight files are hard-linked where possible, as they are never modified in place.
+    """
     for path in paths:
         if path.is_dir():
             _target(path, earlier).mkdir(exist_ok=True)
@@ -46,7 +50,10 @@ def copy(paths: Iterable[Path], earlier: Path) -> None:
 
 
 def move_logs(earlier: Path, step: int | None) -> None:
-    """Give the earlier run its logs. The workspace keeps those up to a step; None: nothing."""
+    """Backs up the workspace's logs to `earlier`.
+
+    The workspace keeps its logs up to `step`, or no logs if `step` is None.
+    """
     workspace = earlier.parent
     logs = [workspace / name for name in _LOGS] + source.kept_files(workspace)
     configs = earlier_configs(workspace)
@@ -66,7 +73,7 @@ def move_logs(earlier: Path, step: int | None) -> None:
 
 
 def move_scores(checkpoints: Path, say: Callable[[str], None]) -> None:
-    """Set aside the best weights in a folder of checkpoints, and the scores that name them."""
+    """Moves the best weights in `checkpoints`, and progress.json, to a new backup folder."""
     best = sorted(checkpoints.glob("best*.pt"))
     if best:
         earlier = next_folder(checkpoints.parent)
@@ -75,21 +82,23 @@ def move_scores(checkpoints: Path, say: Callable[[str], None]) -> None:
 
 
 def keep_config(path: Path, step: int) -> None:
-    """Before a run continues with other options, keep those of its steps so far beside `path`."""
+    """Copies the config at `path` to config_until_STEP.yaml, before a run changes its options."""
     copy = path.with_name(f"config_until_{step}.yaml")
     if step and path.exists() and not copy.exists():
         write_whole(copy, [path.read_bytes()])
 
 
 def has_run(workspace: Path) -> bool:
-    """Whether a training has started in a folder before, by its log."""
+    """Whether log.txt shows that a run has been started in `workspace` before."""
     log = workspace / "log.txt"
     return log.is_file() and bool(_FIRST_LINE.search(log.read_bytes()))
 
 
 def move_foreign(workspace: Path, is_first: bool, say: Callable[[str], None]) -> None:
-    """Set aside the user's files that a run would write to. Before the first run these are all with
-    such a name; later, those whose content a run cannot have written.
+    """Moves files of the user that a run would overwrite to a backup folder.
+
+    Before the first run (`is_first`), this moves every file with a name that a run uses. Later, it
+    only moves files whose content cannot have been written by a run.
     """
     if is_first:
         paths = [path for pattern in _WRITTEN for path in sorted(workspace.glob(pattern))]
@@ -106,8 +115,9 @@ def move_foreign(workspace: Path, is_first: bool, say: Callable[[str], None]) ->
 
 
 def _events_until(path: Path, step: int) -> Iterator[bytes]:
-    """The records of an event file up to a step. TensorBoard's default loader would show later
-    ones, as it ignores `purge_step`.
+    """Yields the records of a TensorBoard event file up to `step`.
+
+    TensorBoard's default loader ignores `purge_step`, so it would still show the later records.
     """
     from google.protobuf.message import DecodeError
     from tensorboard.compat.proto.event_pb2 import Event  # pyright: ignore - generated at import
@@ -116,7 +126,7 @@ def _events_until(path: Path, step: int) -> Iterator[bytes]:
     with open(path, "rb") as file, suppress(DecodeError):
         while header := file.read(12):  # the event's length, and a checksum
             length = int.from_bytes(header[:8], "little")
-            if file.tell() + length + 4 > end:  # cut short
+            if file.tell() + length + 4 > end:  # truncated record
                 return
             event = file.read(length)
             checksum = file.read(4)
@@ -125,7 +135,7 @@ def _events_until(path: Path, step: int) -> Iterator[bytes]:
 
 
 def _is_config(path: Path) -> bool:
-    """Whether a file is laid out as by `config.save`: without comments, above all."""
+    """Whether a file has exactly the format of `config.save`, which writes no comments."""
     try:
         return path.read_text(encoding="utf-8") == config.as_yaml(config.read(path))
     except (ValueError, TypeError):
@@ -133,7 +143,7 @@ def _is_config(path: Path) -> bool:
 
 
 def _is_metrics(path: Path) -> bool:
-    """By its first line, which is cut short if the disk was full."""
+    """Whether a file starts like a run's metrics.jsonl, even if a full disk has truncated it."""
     with open(path, encoding="utf-8", errors="replace") as file:
         line = file.readline()
     return '{"step": '.startswith(line[:9])
@@ -158,4 +168,4 @@ def _link_or_copy(path: Path, target: Path) -> None:
             pass
     if path.suffix == ".zip":  # an archive of the code may be private
         target.touch(path.stat().st_mode & 0o666 | 0o600)
-    shutil.copyfile(path, target)  # without its mode: the source may be read-only
+    shutil.copyfile(path, target)  # do not copy the permissions: the source may be read-only

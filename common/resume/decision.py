@@ -1,19 +1,20 @@
-"""Whether a command begins a new run, resumes one, extends it, or is refused.
+"""Decides whether a command starts a new run, resumes one, extends one, or is rejected.
 
-`reasons_to_start_over` says where the command starts, and `decide` what it may do from there. Both
-take their changes from `_compare`, and open no file. docs/training.md has the answers as a table,
-except for these changes:
+`reasons_to_start_over` determines where the command starts, and `decide` what it may do from there.
+Both use `_compare` to find what has changed, and neither opens a file. `then` is always the stored
+run's record, and `now` the requested one. docs/training.md has a table of the outcomes, except for
+the following changes:
 
-- own.yaml, by an upgrade: the run keeps the values in its checkpoint. Only the command line
+- An upgrade has changed own.yaml: the run keeps the values in its checkpoint. Only the command line
   overrides them.
-- `init`, or an option for a part's weights: an unfinished run is refused for different weights or
-  `null`. It resumes if they are only renamed or the option is omitted, and warns if the file was
-  deleted or overwritten. A finished run is refused if the option is omitted or the weights differ,
-  even under the same name.
-- Held-out samples, options of `val`, or labels that change the best score by over 0.1 %: the
-  initial and the best weights are scored again, in a finished run also the last ones. Only the new
-  scores count.
-- `val.keep_within`: the best weights are chosen again, among those that still exist.
+- `init`, or an option for a submodule's weights, has changed. For an unfinished run, different
+  weights or `null` are an error. The run resumes if the weights were only renamed or the option is
+  omitted, and warns if the file was deleted or overwritten. For a finished run, it is an error if
+  the option is omitted or the weights differ, even under the same name.
+- The validation samples or the `val` options have changed, or new labels change the best score by
+  over 0.1 %: the initial and the best weights are re-evaluated, and in a finished run also the last
+  weights. Only the new scores count.
+- `val.keep_within` has changed: the best weights are selected again, among those that still exist.
 - Validation is turned off: an unfinished run uses its last weights, and best.pt moves to
   earlier_N/. In a finished run nothing changes.
 """
@@ -26,12 +27,12 @@ from ..options.names import takes_name
 from ..weights import matches
 from .record import FORMAT, LENGTH, Command, Record
 
-BY_NAME = "name:"  # before a digest that is only a name, as there is no file to read
-# Where a run starts: at no checkpoint, the workspace's newest, an earlier one, or another run's
+BY_NAME = "name:"  # prefix of a digest that is just the weights' name, as there is no file to hash
+# A run's starting checkpoint: none, the workspace's newest, an earlier one, or another run's
 Source = Literal["none", "newest", "earlier", "elsewhere"]
-_SHOWN = 3  # changes that a line names
+_SHOWN = 3  # maximum number of changes listed in a message
 _TOTAL = ("accumulation", "total_batch_size")  # two ways to ask for a total batch size
-# Options that say where files lie, other than the start weights
+# Options whose values are paths, except for the initial weights
 PATHS = ("*root", "*path", "*ckpt", "parts", "data.cache", "data.replay_from")
 PATHS += ("data*.exclude", "data*.scenes", "data*.index", "data.object_list")
 
@@ -49,7 +50,7 @@ class Start:
     workspace: str
     source: Source
     step: int
-    last_step: int  # that the command asks for
+    last_step: int  # as requested by the command
     out_of_patience: bool = False
     reasons: tuple[Change, ...] = ()  # see `reasons_to_start_over`
 
@@ -59,43 +60,47 @@ class Decision:
     action: Literal["new", "resume", "extend", "refuse"]
     reason: str
     warnings: tuple[str, ...] = ()
-    changes_options: bool = False  # the steps to come have other training options than those so far
-    is_finished: bool = False  # there is no step to make: the command only reports
-    differences: tuple[Change, ...] = ()  # all of them, also those of another version's defaults
+    changes_options: bool = False  # the remaining steps use different training options
+    is_finished: bool = False  # no steps are left, so the command only prints the results
+    differences: tuple[Change, ...] = ()  # includes defaults that changed between versions
 
 
 class _Comparison(NamedTuple):
-    differences: list[Change]  # of all training options
-    options: list[Change]  # those that the user has made, except in the start weights
-    other: list[Change]  # start weights that are certainly others
-    doubtful: list[Change]  # those that may be: a file is gone, or was overwritten
-    unused: list[Change]  # those that are left out now, or were overwritten
+    differences: list[Change]  # all training options that differ
+    options: list[Change]  # the differences that the user made, except for initial weights
+    other: list[Change]  # initial weights that are certainly different
+    doubtful: list[Change]  # initial weights that may differ: a file is missing or was overwritten
+    unused: list[Change]  # initial weights that are now omitted, or whose file was overwritten
 
 
 def reasons_to_start_over(then: Record, now: Record, command: Command, step: int) -> list[Change]:
-    """Why a command starts where `checkpoint` and `init` say, and not at the workspace's newest
-    checkpoint, which has this step and the record `then`. Empty if it continues from there.
+    """Returns the changes that prevent resuming from the workspace's newest checkpoint.
+
+    If there are any, the command starts from its `checkpoint` and `init` options instead.
+    `then` and `step` are the record and the step of the newest checkpoint.
     """
     if command.checkpoint == "latest" and step > 0:
         return []
     if command.checkpoint != "latest" and not _has_same_start(then, now, command):
         return [Change("checkpoint", then.checkpoint, command.checkpoint)]
-    if then.command is None:  # versions up to 6f41629 did not record it
+    if then.command is None:  # versions up to 6f41629 did not record the command
         return []
 
     began = replace(then, options=then.options | then.replaced)
     found = _compare(began, now, command)
     changes = found.options + found.other + found.doubtful + found.unused
-    # Weights and data have yet to complete the options of `now`: only the commands count
+    # `now` still lacks the options derived from weights and data, so compare only the commands
     changes = [it for it in changes if then.command.get(it.key) != command.options.get(it.key)]
-    if step == 0:  # there is nothing to keep
+    if step == 0:  # no training progress would be lost
         return changes
     return [change for change in changes if not _is_same_training(change)]
 
 
 def dropped_options(then: Record, now: Record, command: Command) -> list[Change]:
-    """The training options that the run's commands have set, and that this one leaves at another
-    default. Those for initial weights do not count: a resume does not need them.
+    """Returns the training options that the run's earlier commands set, but `command` omits.
+
+    Only options whose default differs from the run's value count. Options for initial weights are
+    ignored, because resuming does not need them.
     """
     keys = [key for key in (then.command or {}) | then.replaced if key in then.options]
     keys = [key for key in keys if key not in command.given and key not in then.weights]
@@ -103,9 +108,9 @@ def dropped_options(then: Record, now: Record, command: Command) -> list[Change]
 
 
 def decide(then: Record, now: Record, command: Command, start: Start) -> Decision:
-    """Compare the run that a checkpoint belongs to, `then`, with the one that is asked for."""
+    """Decides what `command` does, by comparing the stored run `then` with the requested `now`."""
     workspace = start.workspace
-    # That a command names a start where the run named none needs no explanation
+    # Do not explain the obvious case: the command sets `checkpoint`, and the stored run did not
     reasons = [it for it in start.reasons if (it.key, it.then) != ("checkpoint", "latest")]
     why = f" because the run in {workspace} started with {_contrasted(reasons)}" if reasons else ""
     if start.source == "none":
@@ -165,7 +170,7 @@ def _compare(then: Record, now: Record, command: Command) -> _Comparison:
 
 
 def _differences(then: Record, now: Record) -> list[Change]:
-    if not then.options:  # a checkpoint of another program
+    if not then.options:  # the checkpoint was written by another program
         return []
     has_same_total = now.samples_a_step is not None and now.samples_a_step == then.samples_a_step
     differences = []
@@ -184,18 +189,18 @@ def _differences(then: Record, now: Record) -> list[Change]:
 
 
 def _as_names(value: Any) -> Any:
-    """Up to 0.12, a name such as 2024 was stored as a number."""
+    """Converts a value, or a list's items, to str. Up to 0.12, names like 2024 were numbers."""
     return [str(item) for item in value] if isinstance(value, list) else str(value)
 
 
 def _is_new_option(change: Change, then: Record, command: Command) -> bool:
-    """Whether the version that began the run lacked an option, and the command leaves it alone."""
+    """Whether the option was added after the run started, and the command does not set it."""
     is_unset = change.key not in then.options and change.key not in command.given
     return is_unset and then.first_format < FORMAT
 
 
 def _with_one_length(differences: list[Change], then: Record, now: Record) -> list[Change]:
-    """If one of the two counts in epochs and the other in steps, compare them in steps."""
+    """Compares the run lengths in steps, if one record uses `epochs` and the other `steps`."""
     if bool(then.options.get("steps")) == bool(now.options.get("steps")):
         return differences
     steps_per_epoch = then.steps_per_epoch or now.steps_per_epoch
@@ -215,8 +220,10 @@ def _length(options: dict[str, Any], steps_per_epoch: int | None) -> int:
 
 
 def _is_by_user(key: str, then: Record, now: Record, command: Command) -> bool:
-    """Code with other options than the run's may also have other defaults. There, a difference
-    only counts if this command or one of the run's has set the option.
+    """Whether a difference in the option `key` was made by the user.
+
+    If the records have different top-level options, the code has changed, and so may its defaults.
+    A difference then only counts if `command` or an earlier command of the run has set the option.
     """
     old_names, names = _sections(then), _sections(now)
     if old_names == names:
@@ -234,7 +241,7 @@ def _sections(record: Record) -> set[str]:
 def _changed_weights(
     then: Record, now: Record, command: Command
 ) -> tuple[list[Change], list[Change], list[Change]]:
-    """`other`, `doubtful` and `unused` of a `_Comparison`."""
+    """Returns the fields `other`, `doubtful` and `unused` of a `_Comparison`."""
     other, doubtful, unused = [], [], []
     for key, (after, digest) in now.weights.items():
         if key not in then.weights or not _is_by_user(key, then, now, command):
@@ -261,7 +268,7 @@ def _changed_weights(
 
 
 def _has_same_start(then: Record, now: Record, command: Command) -> bool:
-    """Whether `checkpoint` names what the run began with, or the same weights in another file."""
+    """Whether `checkpoint` is the one the run started from, or the same weights in another file."""
     if _is_same_path(then.checkpoint, command.checkpoint):
         return True
     _, old_digest = then.weights.get("checkpoint", (None, ""))
@@ -270,7 +277,7 @@ def _has_same_start(then: Record, now: Record, command: Command) -> bool:
 
 
 def _is_same_training(change: Change) -> bool:
-    """Whether it only adds steps, splits a step in another way, or moves files."""
+    """Whether `change` only adds steps, changes the per-GPU `batch_size`, or relocates files."""
     key, before, after = change
     if key in LENGTH:
         return (after or 0) >= (before or 0)

@@ -1,7 +1,7 @@
-"""`TrainState.extra`: further objects with a `state_dict`, which are saved and resumed with a run.
+"""Saving and resuming `TrainState.extra`: additional objects that have a `state_dict`.
 
-A checkpoint has {name: [the first rank's state, then for each further rank what differs in its
-own]}. So a network is stored once, and a state that each rank keeps for itself is not lost.
+A checkpoint stores {name: [rank 0's state, then for each other rank the entries that differ]}. A
+network is therefore stored only once, and per-rank state is not lost.
 """
 
 import copy
@@ -23,19 +23,22 @@ _Warn = Callable[[str], None]
 
 
 def check(extra: Mapping[str, Any]) -> None:
-    """ValueError names an entry that could not be saved and read back."""
+    """Raises ValueError, naming the entry, if an entry cannot be saved and loaded again."""
     for name, part in extra.items():
         _state_of(name, part)
 
 
 def collect(extra: Mapping[str, Any], warn: _Warn) -> dict[str, list[dict[Any, Any]]]:
-    """CPU copies for a checkpoint. All ranks call it. A faulty entry does not prevent the save."""
+    """Returns CPU copies of the entries' states, for a checkpoint. All ranks must call this.
+
+    An entry that cannot be saved is skipped with a warning.
+    """
     states = {}
     faults = []
     for name, part in extra.items():
         try:
             states[name] = _state_of(name, part)
-        except Exception as error:  # the user's state_dict may raise any kind
+        except Exception as error:  # the user's state_dict may raise any exception
             caught(error)
             faults.append(f"state.extra[{name!r}] cannot be saved: {reason_of(error)}")
     digests = {}
@@ -70,7 +73,7 @@ def _warn_of_drift(name: str, part: Any, others: list[Any], warn: _Warn) -> None
 
 
 def load(extra: Mapping[str, Any], stored: Mapping[str, list[Any]], warn: _Warn) -> list[Any]:
-    """Give each entry this rank's stored state. Returns the entries that had one."""
+    """Loads this rank's stored state into each entry. Returns the entries that were restored."""
     loaded = []
     for name in stored.keys() - extra.keys():
         fault = f"the checkpoint has state.extra[{name!r}], but the script does not"
@@ -81,7 +84,8 @@ def load(extra: Mapping[str, Any], stored: Mapping[str, list[Any]], warn: _Warn)
             warn(f"the checkpoint has no state.extra[{name!r}], which starts as the script made it")
             continue
         try:
-            _unwrapped(part).load_state_dict(copy.deepcopy(state))  # not as parts of a file
+            # Copy the tensors, so that they are not memory-mapped from the checkpoint file
+            _unwrapped(part).load_state_dict(copy.deepcopy(state))
         except (RuntimeError, ValueError, KeyError) as error:
             fault = f"state.extra[{name!r}] does not fit the checkpoint ({_one_line(error)})"
             raise ValueError(f"{fault}: to start it anew, give it another name") from error
@@ -105,7 +109,10 @@ def _of_this_rank(name: str, ranks: list[Any], warn: _Warn) -> dict[Any, Any] | 
 def follow_scheduler(
     optimizer: torch.optim.Optimizer, saved_groups: list[dict[str, Any]], warn: _Warn
 ) -> None:
-    """Restore what a scheduler has set in the optimizer: most derive a rate from the last one."""
+    """Restores the values that a scheduler had set in the optimizer's parameter groups.
+
+    Most schedulers compute the next learning rate from the previous one.
+    """
     for group, saved in zip(optimizer.param_groups, saved_groups, strict=False):
         if group.get("initial_lr") != saved.get("initial_lr"):
             fault = "a changed learning rate has no effect, as the scheduler resumes with its own"
@@ -130,7 +137,7 @@ def _state_of(name: str, part: Any) -> dict[Any, Any]:
             torch.save(_mapped(value, _without_numpy), file)
             file.seek(0)
             state[key] = torch.load(file, map_location="cpu", weights_only=True)
-        except Exception as error:  # pickle raises many kinds
+        except Exception as error:  # pickle raises many types of exception
             fault = f"{entry}.state_dict()[{key!r}] cannot be read back with weights_only=True"
             raise ValueError(f"{fault}: use only tensors and plain Python types in it") from error
     return state
@@ -141,7 +148,7 @@ def _unwrapped(part: Any) -> Any:
 
 
 def _mapped(value: Any, change: Callable[[Any], Any]) -> Any:
-    """Nested dicts, lists and tuples, of the same types, with everything else in them changed."""
+    """Applies `change` to every leaf of nested dicts, lists and tuples, keeping their types."""
     if isinstance(value, dict):
         changed = copy.copy(value)
         for key, item in value.items():
@@ -153,7 +160,7 @@ def _mapped(value: Any, change: Callable[[Any], Any]) -> Any:
 
 
 def _without_numpy(value: Any) -> Any:
-    """A schedule that is computed with NumPy leaves its scalars in the scheduler."""
+    """Converts a NumPy scalar to Python. A schedule computed with NumPy puts them in its state."""
     return value.item() if isinstance(value, np.generic) else value
 
 

@@ -1,7 +1,8 @@
-"""Checkpoints that lack the names of the optimizer's parameters:
+"""Converts old checkpoints that do not store the names of the optimizer's parameters.
 
-8b84466    numbers of its own order, see `order_in_8b84466`; averages of mvdiff under "shadows"
-4edcd63, and the official trainers of LBM and MoGe    the order that the config makes
+- Commit 8b84466 numbered the parameters in its own order (see `order_in_8b84466`), and stored
+  mvdiff's EMA weights under "shadows".
+- Commit 4edcd63 and the official LBM and MoGe trainers use the order that the config defines.
 """
 
 from typing import Any
@@ -13,7 +14,10 @@ from ..optim import REMEDY, numbered
 
 
 def migrate(saved: dict, model: nn.Module, optimizer: torch.optim.Optimizer) -> dict:
-    """The checkpoint with all that today's have. ValueError for the moments of other parameters."""
+    """Returns the checkpoint `saved` in the current format.
+
+    Raises ValueError if its optimizer state belongs to different parameters.
+    """
     if "format" in saved[""] and "started_from" not in saved["optimizer"]:
         saved = from_8b84466(saved)
         names = order_in_8b84466(saved, model, optimizer)
@@ -26,7 +30,7 @@ def migrate(saved: dict, model: nn.Module, optimizer: torch.optim.Optimizer) -> 
 
 
 def check_moments(optimizer: torch.optim.Optimizer, saved: dict) -> None:
-    """ValueError unless saved moments have the groups and shapes of the optimizer's parameters."""
+    """Raises ValueError unless the `saved` state matches the optimizer's groups and shapes."""
     groups = [group["params"] for group in optimizer.param_groups]
     if [len(group["params"]) for group in saved["param_groups"]] != list(map(len, groups)):
         raise ValueError(f"the checkpoint's optimizer has different parameter groups: {REMEDY}")
@@ -40,9 +44,9 @@ def check_moments(optimizer: torch.optim.Optimizer, saved: dict) -> None:
 
 
 def from_8b84466(saved: dict) -> dict:
-    """The checkpoint with all that today's have, but for the order of the moments."""
+    """Converts a checkpoint of commit 8b84466, except for the order of its optimizer state."""
     run = saved["optimizer"]
-    if "shadows" in saved.get("ema", {}):  # mvdiff: of what is trained
+    if "shadows" in saved.get("ema", {}):  # mvdiff stored the EMA of the trained parameters only
         saved = saved | {"ema": {"model": saved[""]["model"] | saved["ema"]["shadows"]}}
     window = run.get("window", [])  # each rank's sums since the last log line
     if window and not isinstance(window[0], dict):  # mvdiff: sums and counts in this order
@@ -52,7 +56,7 @@ def from_8b84466(saved: dict) -> dict:
 
 
 def group_in_8b84466(name: str, parameter: Tensor, network: dict[str, nn.Parameter]) -> Any:
-    """What that version sorted parameters by where an entry of the config made several groups."""
+    """Returns the sort key that commit 8b84466 used to split a config entry into several groups."""
     if any(other.startswith("class_embedding.") for other in network):
         return name.startswith("class_embedding.")
     if any(other.startswith("encoder.") for other in network):
@@ -61,12 +65,12 @@ def group_in_8b84466(name: str, parameter: Tensor, network: dict[str, nn.Paramet
 
 
 def order_in_8b84466(saved: dict, model: nn.Module, optimizer: torch.optim.Optimizer) -> list[str]:
-    """Names of the parameters in that version's order: by groups, then as in the file's weights."""
+    """Returns the parameter names in the order of commit 8b84466: by group, then by file order."""
     run = saved["optimizer"]
     parameters = dict(model.named_parameters())
     entries = [group.get("entry", 0) for group in optimizer.param_groups for _ in group["params"]]
     entry = dict(zip(numbered(model, optimizer), entries, strict=True))
-    # A parameter may have several names, and counted by the first of them
+    # A shared parameter has several names. Its first name determined its position
     names = {parameter: name for name, parameter in parameters.items()}
     every = {name: names[p] for name, p in model.named_parameters(remove_duplicate=False)}
     stored = dict.fromkeys(every.get(name) for name in run.get("trained", saved[""]["model"]))

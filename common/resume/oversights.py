@@ -1,4 +1,4 @@
-"""Warnings for an edited training loop that trains what it does not save, or the reverse."""
+"""Warnings for edited training loops: state that is trained but not saved, or vice versa."""
 
 import threading
 from collections.abc import Callable, Iterator, Mapping
@@ -15,14 +15,14 @@ _REMEDY = "put it into state.extra before run.restore"
 
 
 class Oversights:
-    """Prints each warning once. It reads no tensor, so it never waits for the device."""
+    """Prints each warning once. Reads no tensor values, so it never synchronizes with the GPU."""
 
     def __init__(self, say: Callable[[str], None]) -> None:
         self.restored: set[str] | None = None  # the names in `extra` when the run was restored
         self._say = say
         self._steps = 0
         self._told: set[str] = set()
-        self._stepped: WeakSet[Optimizer] = WeakSet()  # also those that only the loop knows of
+        self._stepped: WeakSet[Optimizer] = WeakSet()  # includes optimizers outside the TrainState
         self._thread = threading.current_thread()
         if scope.current():
             scope.on_exit(register_optimizer_step_post_hook(self._note_step).remove)
@@ -37,7 +37,10 @@ class Oversights:
             self._say(f"WARNING: {fault}")
 
     def check(self, model: nn.Module, optimizer: Optimizer, extra: Mapping[str, Any]) -> None:
-        """Call it after the backward pass. Later steps are only sampled: it takes 2 ms in lbm."""
+        """Runs the checks. Call this after the backward pass.
+
+        After the first 100 calls, only every 25th is checked, because a check takes 2 ms in lbm.
+        """
         self._steps += 1
         if self._steps > 100 and self._steps % 25:
             return

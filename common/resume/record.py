@@ -1,4 +1,4 @@
-"""What every checkpoint records about its run. decision.py compares a command with it."""
+"""The run metadata stored in every checkpoint. decision.py compares new commands against it."""
 
 import json
 import re
@@ -10,7 +10,7 @@ from typing import Any
 from .. import config, dist
 from ..weights import matches
 
-FORMAT = 10  # of checkpoints; common/checkpoint.py says what the earlier ones lack
+FORMAT = 10  # checkpoint format version; common/checkpoint.py lists what earlier versions lack
 # Options of all five trainers that do not change the trained weights
 FREE = ("val", "validate_every", "patience", "vis_every", "keep_last", "keep_every", "max_bad_*")
 FREE += ("timeout", "remote_cache*", "data.check", "compile", "checkpointing", *config.NO_SETTINGS)
@@ -20,61 +20,61 @@ LENGTH = ("steps", "epochs")
 
 @dataclass(frozen=True)
 class OptionKinds:
-    """What a train.py says about its own options."""
+    """Classifies the options that are specific to one train.py."""
 
-    free: Sequence[str] = ()  # further ones that do not change the trained weights
-    weights: Sequence[str] = ()  # those beside `init` that choose the weights of a new run
-    locate: Callable[[str], str | Path] = str  # what a short name such as `base` stands for
+    free: Sequence[str] = ()  # options besides FREE that do not change the trained weights
+    weights: Sequence[str] = ()  # options besides `init` that select a new run's initial weights
+    locate: Callable[[str], str | Path] = str  # resolves a short name such as `base`
 
 
 @dataclass(frozen=True)
 class Command:
-    """A command line as it was given, before weights and data have completed its options."""
+    """A command line as it was given, before options are derived from the weights and the data."""
 
     checkpoint: str
-    options: dict[str, Any]  # the training options that are not the default, and the length
-    given: frozenset[str]  # their keys, and all that were typed
+    options: dict[str, Any]  # the non-default training options, and always `steps` and `epochs`
+    given: frozenset[str]  # keys of the training options that are non-default or were typed
     samples_a_step: int
 
 
 @dataclass
 class Record:
-    """A run as of one of its checkpoints. None: not known, as an earlier version began the run."""
+    """A run's metadata at one checkpoint. None means unknown: an older version started the run."""
 
-    # Which run it is, and what it started from
+    # The run's identity and starting point
     name: str = ""  # a digest of its first command and weights
-    checkpoint: str = "latest"  # the last starting point that a command has named
+    checkpoint: str = "latest"  # the last `checkpoint` option that a command set explicitly
     command: dict[str, Any] | None = None  # that command's `Command.options`
     weights: dict[str, list] = field(default_factory=dict)  # {option: [its value, a digest]}
-    went_back_to: int | None = None  # a step whose checkpoint `keep_last` leaves alone
+    went_back_to: int | None = None  # the step the run was rewound to; `keep_last` never deletes it
 
-    # What it trains
+    # The training configuration
     options: dict[str, Any] = field(default_factory=dict)  # see `training_options`
     length: int | None = None  # steps of the schedule
-    steps_per_epoch: int | None = None  # where epochs are passes over the data
+    steps_per_epoch: int | None = None  # for trainers whose epochs are passes over the data
     samples: int | None = None  # size of the training set
-    samples_a_step: int | None = None  # the total batch size, as asked for
-    stride: int | None = None  # and as reached, which depends on the number of GPUs
-    shift: int = 0  # step n reads the samples from (n + shift) * stride on
+    samples_a_step: int | None = None  # the requested total batch size
+    stride: int | None = None  # the actual total batch size, which depends on the number of GPUs
+    shift: int = 0  # step n starts reading at sample (n + shift) * stride
     scored_on: str = ""  # unused; format 3 has it
 
-    # How later commands have changed it
-    replaced: dict[str, Any] = field(default_factory=dict)  # the first values of changed options
-    changed_at: int | None = None  # the last step at which a command has begun or extended it
+    # Changes made by later commands
+    replaced: dict[str, Any] = field(default_factory=dict)  # the original values of changed options
+    changed_at: int | None = None  # the last step at which a command started or extended the run
 
-    # How a user's data set class is read. "varied": with new random choices for each sample;
-    # "fixed": with the same ones for an item; "0.10": also without `valid_mask` and the like
+    # How a user's data set class is read. "varied": with a new random state for each sample;
+    # "fixed": always the same one for an item; "0.10": like "fixed", and ignoring `valid_mask` etc.
     class_mode: str = "0.10"
-    stores_settings: bool = (
-        True  # with its weights; not if it began up to 0.9, see options/settings.py
-    )
-    # Outputs that each sample trains only as far as its labels go: see
+    # Whether the run stores inference settings with its weights (see options/settings.py). False
+    # if it was started by version 0.9 or earlier
+    stores_settings: bool = True
+    # Model outputs that a sample trains only as far as it has labels for them: see
     # moge/training/preserve.py and lbm/training/visibility.py
     protected: list[str] = field(default_factory=list)
     first_format: int = 6  # of the run's first checkpoint; 6 also stands for all earlier ones
-    init_section: str | None = None  # of its config files, see options/presets.py
-    has_config: bool | None = None  # whether it began with a config file
-    # {keep_last or keep_every: [its value, and that of the config files if they had one]}
+    init_section: str | None = None  # the config preset in use, see options/presets.py
+    has_config: bool | None = None  # whether the run was started with a config file
+    # {"keep_last" or "keep_every": [the value in use, then the config files' value if any]}
     retention: dict[str, list] = field(default_factory=dict)
 
 
@@ -102,14 +102,15 @@ def _is_typed(cfg: config.Config, key: str) -> bool:
 
 
 def record_in_folder(workspace: Path, step: int, training: dict) -> Record:
-    """The record of a checkpoint that has none, from what its run's folder holds. training: the
-    checkpoint's optimizer part.
+    """Reconstructs the record of a checkpoint that has none, from the files in `workspace`.
+
+    training: the optimizer part of the checkpoint.
     """
     path = config_at(workspace, step)
     stored = config.read(path) if path.exists() else {}
     record = Record()
     record.options = training_options(stored)
-    ranks = len(training.get("window", ()))  # it has an entry for each
+    ranks = len(training.get("window", ()))  # "window" has one entry per rank
     if ranks and "batch_size" in stored and "accumulation" in stored:
         record.samples_a_step = stored["batch_size"] * stored["accumulation"] * ranks
         record.stride = record.samples_a_step
@@ -118,7 +119,7 @@ def record_in_folder(workspace: Path, step: int, training: dict) -> Record:
 
 
 def _logged_epoch(workspace: Path) -> int | None:
-    """The steps of an epoch, by the last step that the log announces; None if it does not tell."""
+    """Infers the steps per epoch from the final step announced in log.txt. None if impossible."""
     try:
         stored = config.read(workspace / "config.yaml")
         text = (workspace / "log.txt").read_text(encoding="utf-8", errors="replace")
@@ -133,14 +134,14 @@ def _logged_epoch(workspace: Path) -> int | None:
 
 
 def config_at(workspace: Path, step: int) -> Path:
-    """The file with the options that a step was made with."""
+    """Returns the path of the config file with which `step` was trained."""
     until = {int(path.stem.rpartition("_")[2]): path for path in earlier_configs(workspace)}
     later = [last for last in until if last >= step]
     return until[min(later)] if later else workspace / "config.yaml"
 
 
 def earlier_configs(workspace: Path) -> list[Path]:
-    """The files config_until_STEP.yaml, which a run leaves when its options change."""
+    """Returns the config_until_STEP.yaml files, which a run writes when its options change."""
     paths = workspace.glob("config_until_*.yaml")
     return [path for path in paths if path.stem.rpartition("_")[2].isdigit()]
 

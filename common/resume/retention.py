@@ -1,4 +1,4 @@
-"""Which checkpoints a resumed run keeps. An omitted option must not delete any of them."""
+"""`keep_last` and `keep_every` of a resumed run. Omitting them must never delete checkpoints."""
 
 import re
 from collections.abc import Callable
@@ -13,12 +13,15 @@ _KEYS = ("keep_last", "keep_every")
 
 
 def of_run(cfg: config.Config, then: Record | None) -> dict[str, list]:
-    """`Record.retention`, after `inherit`. then: the record of the run that is resumed."""
+    """Returns the value of `Record.retention`. Call this after `inherit`.
+
+    then: the record of the resumed run, or None for a new run.
+    """
     retention = {}
     for key in _KEYS:
         option = _from_file(cfg, key)
         before = then.retention.get(key) if then else None
-        if then and not (before or option):  # a run up to 0.14, whose config is still unknown
+        if then and not (before or option):  # up to 0.14, the config's value was not recorded
             continue
         in_file = [option.value] if option else (before or [None])[1:]
         retention[key] = [cfg[key], *in_file]
@@ -26,10 +29,10 @@ def of_run(cfg: config.Config, then: Record | None) -> dict[str, list]:
 
 
 def inherit(cfg: config.Config, then: Record, say: Callable[[str], None]) -> None:
-    """Give `cfg` the values of the workspace's run, unless the user has changed them."""
+    """Gives `cfg` the run's `keep_last` and `keep_every`, unless the user has changed them."""
     path = Path(cfg.workspace, "config.yaml")
     stored = {key: values[0] for key, values in then.retention.items()}
-    with suppress(ValueError):  # only the checkpoints were moved here
+    with suppress(ValueError):  # config.yaml is missing if only the checkpoints were moved here
         stored |= config.read(path)
     for key in _KEYS:
         if stored.get(key, cfg[key]) == cfg[key]:
@@ -42,7 +45,10 @@ def inherit(cfg: config.Config, then: Record, say: Callable[[str], None]) -> Non
 
 
 def _keeps_more(key: str, new: int | None, old: int | None) -> bool:
-    """0 keeps all checkpoints as `keep_last`, and none as `keep_every`."""
+    """Whether the value `new` of the option `key` keeps every checkpoint that `old` keeps.
+
+    `keep_last=0` keeps all checkpoints, whereas `keep_every=0` keeps none.
+    """
     if key == "keep_last":
         return not new or bool(old and new > old)
     return not old or bool(new and old % new == 0)
@@ -51,8 +57,10 @@ def _keeps_more(key: str, new: int | None, old: int | None) -> bool:
 def _is_changed(
     cfg: config.Config, key: str, then: Record, own_config: Path, is_harmless: bool
 ) -> bool:
-    """Whether the command line sets a key, or a file has a new value for it. A value that deletes
-    more checkpoints needs proof that the user has written it.
+    """Whether the user has changed `key`, on the command line or in a config file.
+
+    A value that deletes more checkpoints (not `is_harmless`) only counts if it is certain that the
+    user wrote it.
     """
     option = cfg.last_given(key)
     if option is None or option.file is None:
@@ -61,13 +69,13 @@ def _is_changed(
         return False
     if key in then.retention:
         return then.retention[key][1:] != [option.value]
-    # Up to 0.14 that was not recorded
+    # Versions up to 0.14 did not record the config file's value, so compare modification times
     is_newer = own_config.exists() and option.file.stat().st_mtime > own_config.stat().st_mtime
     return is_newer and (is_harmless or _had_only_these_files(cfg, key))
 
 
 def _had_only_these_files(cfg: config.Config, key: str) -> bool:
-    """Whether log.txt shows that no command has set a key, or named a config that `cfg` lacks."""
+    """Whether log.txt shows that no command set `key` or used a config file that `cfg` lacks."""
     try:
         log = Path(cfg.workspace, "log.txt").read_text(encoding="utf-8", errors="replace")
     except OSError:
@@ -79,7 +87,7 @@ def _had_only_these_files(cfg: config.Config, key: str) -> bool:
 
 
 def _from_file(cfg: config.Config, key: str) -> config.Given | None:
-    """The last setting of a key in a config file, other than the one that the run has written."""
+    """Returns the last setting of `key` in a config file, ignoring the run's own config.yaml."""
     own_config = Path(cfg.workspace, "config.yaml").resolve()
     options = [it for it in cfg.given if it.key == key]
     options = [it for it in options if it.file and it.file.resolve() != own_config]

@@ -9,8 +9,10 @@ from .record import Record, record_in_folder
 
 
 class Saved(dict):
-    """A checkpoint, or weights alone. Use its fields. It is also the dict that copies of earlier
-    versions of train.py read: {"step", "folder", "": weights and config, "optimizer", "ema"}.
+    """A checkpoint, or weights alone. Access it through its properties.
+
+    It is also a dict, for copies of earlier versions of train.py. The keys are "step", "folder",
+    "" (weights and config), "optimizer" and "ema".
     """
 
     @staticmethod
@@ -20,7 +22,7 @@ class Saved(dict):
         training: dict | None = None,
         inference: dict | None = None,
     ) -> "Saved":
-        """Of a file that is none of our checkpoints."""
+        """Wraps the contents of a file that is not one of this project's checkpoints."""
         saved = Saved({"step": step, "": {"model": weights}})
         if inference:
             saved[""]["inference"] = inference
@@ -34,7 +36,7 @@ class Saved(dict):
 
     @property
     def folder(self) -> Path | None:
-        """The folder of checkpoints that it lies in; None for other files."""
+        """The checkpoint folder that it was loaded from; None for other files."""
         return Path(self["folder"]) if "folder" in self else None
 
     @property
@@ -43,12 +45,12 @@ class Saved(dict):
 
     @property
     def averaged(self) -> dict[str, Tensor]:
-        """The averaged weights; `weights` if the run had none."""
+        """The EMA weights, or `weights` if the run had no EMA."""
         return self.get("ema", self[""])["model"]
 
     @property
     def about(self) -> dict:
-        """What the file of the weights holds, as `read_weights` returns it."""
+        """The metadata in the weight file, as `read_weights` returns it."""
         return {key: value for key, value in self[""].items() if key != "model"}
 
     @property
@@ -58,7 +60,7 @@ class Saved(dict):
 
     @property
     def resumes(self) -> bool:
-        """Whether a run can continue from it, rather than start from its weights."""
+        """Whether it has optimizer state, so that a run can resume from it."""
         return "optimizer" in self
 
     @property
@@ -68,7 +70,7 @@ class Saved(dict):
 
     @cached_property
     def record(self) -> Record:
-        """That of its run; made from the run's folder if an earlier train.py has saved it."""
+        """The run's `Record`. For old checkpoints, it is reconstructed from the run's folder."""
         stored = self.training.get("record", {})
         if stored.get("options"):
             return Record(**stored)
@@ -80,8 +82,8 @@ class Saved(dict):
 
     @property
     def accumulation(self) -> int | None:
-        """The one that its step was made with, after fitting it to the number of processes."""
-        ranks = len(self.training.get("window", ()))  # it has an entry for each
+        """The gradient accumulation used at this step, after adjusting it to the world size."""
+        ranks = len(self.training.get("window", ()))  # "window" has one entry per rank
         if not (ranks and self.record.stride):
             return None
         return self.record.stride // (self.record.options["batch_size"] * ranks)

@@ -1,4 +1,4 @@
-"""A digest of the weights that a run starts from, by which they are known under another name."""
+"""Digests of a run's initial weights, to recognize them after the file is renamed or moved."""
 
 import hashlib
 from collections.abc import Callable
@@ -17,7 +17,10 @@ from .decision import BY_NAME
 def with_digests(
     options: dict[str, Any], locate: Callable[[str], str | Path], checkpoints: Path
 ) -> dict[str, list]:
-    """`Record.weights` of these options. All ranks call it, and get the first one's answer."""
+    """Returns {option: [value, digest]}, as stored in `Record.weights`.
+
+    All ranks must call this, and all get rank 0's result.
+    """
 
     def digest(value: Any) -> str:
         try:
@@ -32,10 +35,10 @@ def with_digests(
 
 
 def weights_digest(name: str | Path, checkpoints: Path) -> str:
-    """A digest of the tensors that a name means; "" if their file is gone. Nothing is downloaded.
+    """Returns a digest of the weights `name`, or "" if their file is missing. Downloads nothing.
 
-    Only the name counts for a word such as `random`, for weights that are not in Hugging Face's
-    cache, and for those in the folder `checkpoints`, which the run itself will replace.
+    The digest is just the name (see BY_NAME) for a keyword such as `random`, for Hugging Face
+    weights that are not cached, and for files in `checkpoints`, which the run itself will replace.
     """
     files = _files_of(name)
     is_word = not Path(name).suffix and len(Path(name).parts) == 1
@@ -47,7 +50,7 @@ def weights_digest(name: str | Path, checkpoints: Path) -> str:
     for file in files:
         try:
             tensors, _ = read_tensors(file)
-        except ValueError:  # a run that needs it says what is wrong
+        except ValueError:  # if the run needs this file, loading it will report the error
             return ""
         for key in sorted(tensors):
             digest.update(key.encode())
@@ -61,7 +64,7 @@ def _files_of(name: str | Path) -> list[Path]:
         return [cached] if cached else []
     try:
         return [find_weights(name)]
-    except (FileNotFoundError, ValueError):  # perhaps a folder with several networks, or one
+    except (FileNotFoundError, ValueError):  # perhaps a folder with one or several networks
         inner = sorted(path for end in hub.ENDINGS for path in Path(name).glob(f"*/*{end}"))
         return inner or sorted(path for end in hub.ENDINGS for path in Path(name).glob(f"*{end}"))
 

@@ -1,7 +1,7 @@
-"""Progress bars that stay out of redirected output, and that keep going during a long item.
+"""Progress bars that print plain lines to redirected output, and keep updating during slow items.
 
-A bar is normally drawn when an item ends. One background thread covers the time in between, and
-within `heartbeat` also the work that has no bar.
+A bar is normally redrawn after each item. One background thread updates it in between. Inside
+`heartbeat`, that thread also reports on work that has no bar.
 """
 
 import io
@@ -18,12 +18,12 @@ from tqdm import tqdm
 
 from . import scope, system, watch
 
-_LOG_EVERY = 30.0  # seconds between two lines of progress, where there is no terminal
-_SILENCE = 30.0  # seconds without such a line, after which the thread prints one
-_TICK = 1.0  # seconds between two rounds of the thread
+_LOG_EVERY = 30.0  # seconds between progress lines if stderr is not a terminal
+_SILENCE = 30.0  # seconds without a progress line before the background thread prints one
+_TICK = 1.0  # seconds between updates by the background thread
 
-_bars: "WeakValueDictionary[int, _Bar]" = WeakValueDictionary()  # in the order of their opening
-# When the `heartbeat` began, the time of the last line, the last step seen, the running thread
+_bars: "WeakValueDictionary[int, _Bar]" = WeakValueDictionary()  # oldest first
+# Start time of `heartbeat`, time of the last line, last training step seen, background thread
 _state: dict[str, Any] = {"began": None, "line": 0.0, "step": None, "thread": None}
 _ticking = threading.Lock()
 
@@ -36,8 +36,9 @@ def is_terminal() -> bool:
 def progress_bar(
     items: Iterable[Any] | None, title: str, total: int | None = None, **options: Any
 ) -> tqdm:
-    """A tqdm, with its options, on the first rank. A file or a pipe gets a plain line every 30
-    seconds instead.
+    """Returns a tqdm bar that only rank 0 shows. `options` are passed to tqdm.
+
+    If stderr is a file or a pipe, it prints a plain line every 30 seconds instead.
     """
     options["disable"] = options.get("disable") or not _is_first()
     if is_terminal():
@@ -54,7 +55,7 @@ def progress_bar(
 
 
 def phase(title: str) -> tqdm:
-    """A `with` block for work that cannot be counted. The first rank shows how long it takes."""
+    """Context manager for work without countable items. Rank 0 shows `title` and the time taken."""
     # With the cursor at the start of the line, whatever the block prints replaces the text
     text = "{desc}: {elapsed}\r" if is_terminal() else "{desc}"
     return progress_bar(None, title, bar_format=text, delay=5, leave=False)
@@ -62,7 +63,7 @@ def phase(title: str) -> tqdm:
 
 @contextmanager
 def heartbeat() -> Iterator[None]:
-    """A whole command: it prints a line whenever it has shown no progress for 30 seconds."""
+    """Wraps a whole command, and prints a line whenever no progress was shown for 30 seconds."""
     _state["began"] = monotonic() if _is_first() else None
     _start_thread()
     try:
@@ -76,7 +77,7 @@ def _is_first() -> bool:
 
 
 class _Bar(tqdm):
-    """A tqdm that the thread knows of."""
+    """A tqdm bar that is registered with the background thread."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
@@ -87,7 +88,7 @@ class _Bar(tqdm):
             _start_thread()
 
     def __iter__(self) -> Iterator[Any]:
-        """tqdm's own iterator updates the count only when it draws."""
+        """Updates the count after every item. tqdm's own iterator only does so when it redraws."""
         with self:
             for item in self.iterable:  # pyright: ignore[reportOptionalIterable]
                 yield item
@@ -127,7 +128,7 @@ def _tick() -> None:
 
 def _redraw(bars: list[_Bar]) -> None:
     _state["line"] = monotonic()
-    with tqdm.get_lock():  # so that none is drawn after `close` has erased it
+    with tqdm.get_lock():  # so that no bar is redrawn after `close` has erased it
         for bar in bars:
             if not bar.disable and monotonic() - bar.began > bar.delay:
                 # `close` only erases a bar that was drawn after its delay
@@ -138,9 +139,9 @@ def _redraw(bars: list[_Bar]) -> None:
 def _break_silence(bars: list[_Bar]) -> None:
     """Print the state of the open bars, the outermost first, if a line is overdue."""
     now = monotonic()
-    if not bars and _state["step"] != watch.mark["step"]:  # a training prints its own lines
+    if not bars and _state["step"] != watch.mark["step"]:  # training logs its own progress
         _state.update(line=now, step=watch.mark["step"])
-    # Silence counts from the command's start, as many short bars in a row print nothing
+    # Measure from the start of the command, because many short bars in a row print nothing
     began = _state["began"]
     if began is None and bars:
         began = bars[0].began
@@ -150,7 +151,7 @@ def _break_silence(bars: list[_Bar]) -> None:
     elapsed = tqdm.format_interval(now - began)
     tqdm.write(f"{'; '.join(states)}, {elapsed} elapsed in total", sys.stderr)
     _state["line"] = now
-    for bar in bars:  # its own next line is due in 30 seconds
+    for bar in bars:  # postpone each bar's own next line by 30 seconds
         bar.last_print_t = bar.start_t + now - bar.began
 
 

@@ -16,30 +16,31 @@ from typing import Any
 
 from . import watch
 
-# What gloo and NCCL say in the middle of a step where another process is gone
+# Error messages of gloo and NCCL when another process exits in the middle of a step
 LOST = re.compile("(closed|reset) by peer|remote process exited|Broken pipe")
 NOT_FINITE = "the prediction is not finite: check the weights, or try --amp off"
 ROOT = Path(__file__).resolve().parents[2]  # of the repository, or of the installed package
 _STANDARD_LIBRARY = os.path.dirname(os.__file__)
-# A byte for each place whose traceback was printed, in memory that forked workers share
+# One flag per source location whose traceback was printed, in memory shared with forked workers
 _shown: list[mmap.mmap] = []
 
 
 class Failure(RuntimeError):
-    """What ends a run though the code is right, with a text for the user."""
+    """A fatal error that is not a bug in the code. Its message is written for the user."""
 
 
 class NotFinite(ValueError):
-    """A network has returned NaN or infinity. All five report it in these words."""
+    """A network has returned NaN or infinity. All five systems report that with this message."""
 
     def __init__(self, name: object = "") -> None:
         super().__init__(f"{name}: {NOT_FINITE}" if name else NOT_FINITE)
 
 
 def tell(error: Exception) -> bool:
-    """Print a user's mistake as one line, `error: ...`. False for a fault of the code, which needs
-    its traceback, and for mistakes with TRACEBACK=1 in the environment. torchrun's report quotes
-    either.
+    """Prints a user error as a single line, `error: ...`, and returns True.
+
+    Returns False if the caller should show the traceback instead: for a bug, or with TRACEBACK=1 in
+    the environment. In both cases the text also goes into torchrun's error report.
     """
     line = None if "TRACEBACK" in os.environ else message_for(error)
     if line is None:
@@ -57,9 +58,11 @@ def tell(error: Exception) -> bool:
 
 
 def message_for(error: Exception) -> str | None:
-    """An error in one line for the user; None for a bug. A Failure has a text for the user, and so
-    has a ValueError or OSError that this project raises. An OSError of Python, or a ValueError of a
-    network, its losses or metrics, may be either: its line ends with the place, (FILE:LINE).
+    """Returns a one-line message for the user, or None if `error` is a bug.
+
+    A Failure, and a ValueError or OSError raised by this project, already have such a message. An
+    OSError raised by Python, or a ValueError from a network, loss or metric, may be a user error or
+    a bug, so its message ends with the source location, (FILE:LINE).
     """
     if isinstance(error, Failure):
         return str(error)
@@ -79,14 +82,15 @@ def message_for(error: Exception) -> str | None:
 
 
 def reason_of(error: Exception) -> str:
-    """The same, or for a fault of the code its place, for lines that go on."""
+    """Like `message_for`, but describes a bug by its location, type and text instead of None."""
     return message_for(error) or f"{_place_of(error)}: {type(error).__name__}: {error}"
 
 
 def caught(error: Exception) -> str:
-    """Call it wherever work goes on after an error. Returns the error's text, with its place if
-    that may be a bug. With TRACEBACK=1 it prints the traceback, once for each place. Quitting a
-    debugger is raised again.
+    """Returns the text of `error`, with its source location if it may be a bug.
+
+    Call this wherever an exception is caught and work continues. With TRACEBACK=1 it prints the
+    traceback, once per location. Re-raises BdbQuit, so that quitting a debugger still works.
     """
     origin = origin_of(error)
     if isinstance(origin, BdbQuit):
@@ -102,12 +106,12 @@ def caught(error: Exception) -> str:
 
 
 def origin_of(error: BaseException) -> BaseException:
-    """The first of a chain of errors, each of which was raised `from` the one before."""
+    """Returns the root cause of `error`, by following `raise ... from` links."""
     return origin_of(error.__cause__) if error.__cause__ else error
 
 
 def forget_tracebacks() -> None:
-    """At the start of a command, before it forks."""
+    """Resets the record of printed tracebacks. Call it at the start of a command, before forks."""
     _shown[:] = [mmap.mmap(-1, 2**16)]
 
 
@@ -136,7 +140,7 @@ def _is_users(call: traceback.FrameSummary) -> bool:
 
 
 def is_own(file: str) -> bool:
-    """Whether a source file is this project's, and not of a package that is installed below it."""
+    """Whether a source file belongs to this project, excluding packages installed under ROOT."""
     path = Path(file).resolve()
     if file.startswith("<") or not path.is_relative_to(ROOT):  # "<string>", "<frozen runpy>"
         return False
@@ -144,7 +148,7 @@ def is_own(file: str) -> bool:
 
 
 def report(text: str) -> None:
-    """Have torchrun quote a text in its report, the last thing on the screen."""
+    """Writes `text` to torchrun's error file, so that it appears in torchrun's final report."""
     if "TORCHELASTIC_ERROR_FILE" in os.environ:
         details = {"py_callstack": text, "timestamp": str(int(time.time()))}
         content = {"message": {"message": text, "extraInfo": details}}
@@ -154,7 +158,10 @@ def report(text: str) -> None:
 
 
 def misfit(own: Mapping[str, Any], weights: Mapping[str, Any]) -> str:
-    """Why weights do not fit a model with `own` ones: the likeliest reason, if there is one."""
+    """Guesses why `weights` do not match the model's state dict `own`.
+
+    Returns a suffix for the error message (": they are ..."), or "" if there is no likely reason.
+    """
     shared = own.keys() & weights.keys()
     resized = [name for name in shared if own[name].shape != weights[name].shape]
     if 2 * len(resized) > len(shared) > 0:

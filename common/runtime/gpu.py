@@ -1,4 +1,4 @@
-"""Whether the installed torch can use this machine's GPU, and its settings for a whole process."""
+"""Checks that the installed torch supports the GPU, and manages process-wide torch settings."""
 
 import os
 import re
@@ -14,14 +14,14 @@ from . import scope, shell, system
 
 DEVICES = "cpu, cuda, cuda:1 ..., or mps, which is untested; default: cuda if there is a GPU"
 DRIVER = "/proc/driver/nvidia/version"
-_PIP = shell.command(sys.executable, "-m", "pip")  # make does not activate its environment
-# pip would keep any installed build, and torchvision imports only beside the matching one
+_PIP = shell.command(sys.executable, "-m", "pip")  # `make` does not activate the virtualenv
+# Uninstall first, or pip keeps the installed build. torchvision must match the torch build
 _REINSTALL = f"{_PIP} uninstall -y torch torchvision && {_PIP} install torch torchvision"
 OLDER_TORCH = f"{_REINSTALL} --index-url https://download.pytorch.org/whl/cu126"
 
 
 def check_gpu(device: torch.device) -> None:
-    """ValueError for a GPU that torch has no code for; a warning of one that it cannot use."""
+    """Raises ValueError if torch has no kernels for the GPU. Warns if torch cannot see the GPU."""
     if device.type == "cpu" and os.environ.get("RANK", "0") == "0":
         tell_of_unused_gpu()
     if device.type == "cuda" and not torch.version.hip:
@@ -30,8 +30,10 @@ def check_gpu(device: torch.device) -> None:
 
 
 def check_code(name: str, capability: tuple[int, int], compiled: list[str]) -> None:
-    """ValueError where the installed torch has no code for a GPU. compiled: names such as sm_80,
-    for the capabilities 8.0 to 8.9, and compute_90, which the driver translates for later ones.
+    """Raises ValueError if the installed torch has no kernels for the GPU's compute capability.
+
+    compiled: torch's target architectures. For example, sm_80 covers capabilities 8.0 to 8.9, and
+    compute_90 is PTX, which the driver also compiles for later GPUs.
     """
     newest = (0, 0)
     for target in compiled:
@@ -49,7 +51,7 @@ def check_code(name: str, capability: tuple[int, int], compiled: list[str]) -> N
 
 
 def tell_of_unused_gpu(driver: str = DRIVER) -> None:
-    """Warn where there is an NVIDIA driver, and torch cannot use it."""
+    """Warns that torch runs on the CPU although an NVIDIA driver is installed."""
     if not os.path.exists(driver) or os.environ.get("CUDA_VISIBLE_DEVICES") == "":
         return
     version = re.search(r"\d+\.\d+[.\d]*", Path(driver).read_text(encoding="utf-8"))
@@ -63,13 +65,13 @@ def tell_of_unused_gpu(driver: str = DRIVER) -> None:
 
 
 def named_device(name: str) -> torch.device:
-    """The device of a name such as cpu, cuda:1 or mps. ValueError where this machine has none."""
+    """Returns the device for a name such as cpu, cuda:1 or mps. Raises ValueError if absent."""
     kind, _, number = name.partition(":")
     counts = {"cpu": 1, "cuda": 0, "mps": int(torch.backends.mps.is_available())}
     if kind == "cuda" and torch.cuda.is_available():
         counts["cuda"] = torch.cuda.device_count()
     if kind not in counts or not (number or "0").isdecimal():
-        with suppress(RuntimeError):  # others that PyTorch knows, such as xpu
+        with suppress(RuntimeError):  # other device types that PyTorch knows, such as xpu
             return torch.device(name)
         raise ValueError(f"--device {name}: no such device: use cpu, cuda, cuda:1 or mps")
     if int(number or 0) >= counts[kind]:
@@ -78,25 +80,29 @@ def named_device(name: str) -> torch.device:
 
 
 def name_of(device: torch.device) -> str:
-    """Such as "cuda:0, NVIDIA A100"."""
+    """Returns a description of the device, such as "cuda:0, NVIDIA A100"."""
     if device.type == "cuda":
         return f"{device}, {torch.cuda.get_device_name(device)}"
     return str(device)
 
 
 def configure_allocator() -> None:
-    """Let CUDA's memory grow with sizes that change every step, unless the user has chosen. Under
-    WSL2 that fails, and Windows lacks it.
+    """Enables CUDA's expandable segments, which suit tensor sizes that change every step.
+
+    Does nothing if the user has configured the allocator. The feature fails under WSL2 and does not
+    exist on Windows, so it is only enabled on native Linux.
     """
     if system.IS_NATIVE_LINUX and "PYTORCH_ALLOC_CONF" not in os.environ:
         scope.set_variable("PYTORCH_CUDA_ALLOC_CONF", "expandable_segments:True")
 
 
 def set_tf32(allowed: bool) -> None:
-    """Whether float32 products and convolutions may round to TF32. By PyTorch's default, only the
-    convolutions do.
+    """Allows or forbids TF32 in float32 matrix multiplications and convolutions.
+
+    By default, PyTorch allows it only in convolutions.
     """
-    # After a program's "high", `allow_tf32` alone leaves a mix that torch.compile cannot read
+    # If the host program chose "high", setting only `allow_tf32` leaves a mixed state that
+    # torch.compile cannot read
     torch.set_float32_matmul_precision("highest")
     torch.backends.cuda.matmul.allow_tf32 = allowed
     _set_cudnn_tf32(allowed)
@@ -105,13 +111,14 @@ def set_tf32(allowed: bool) -> None:
 def _set_cudnn_tf32(allowed: bool) -> None:
     cudnn: Any = torch.backends.cudnn
     cudnn.allow_tf32 = allowed
-    if hasattr(cudnn, "conv") and not allowed:  # else they follow a program's `fp32_precision`
+    # Otherwise convolutions and RNNs would inherit the host program's `fp32_precision`
+    if hasattr(cudnn, "conv") and not allowed:
         cudnn.conv.fp32_precision = cudnn.rnn.fp32_precision = "ieee"
 
 
 @contextmanager
 def keeping_switches() -> Iterator[None]:
-    """After the block, PyTorch's switches and random generators are as they were before it."""
+    """Restores PyTorch's global backend flags and RNG states when the block ends."""
     backends: Any = torch.backends
     cudnn = backends.cudnn
     gpus = range(torch.cuda.device_count()) if torch.cuda.is_initialized() else []
@@ -119,12 +126,12 @@ def keeping_switches() -> Iterator[None]:
         undo.callback(setattr, cudnn, "benchmark", cudnn.benchmark)
         undo.callback(backends.cuda.enable_cudnn_sdp, backends.cuda.cudnn_sdp_enabled())
         undo.callback(torch.set_deterministic_debug_mode, torch.get_deterministic_debug_mode())
-        if hasattr(cudnn, "conv"):  # the older switches below set these, so they are restored last
+        if hasattr(cudnn, "conv"):  # restored last, because the legacy flags below overwrite these
             for part in (backends.cuda.matmul, backends.mkldnn.matmul, cudnn.conv, cudnn.rnn):
                 undo.callback(setattr, part, "fp32_precision", part.fp32_precision)
         precision = "highest"
         allowed = True
-        with suppress(RuntimeError):  # they cannot be read once a program has set the newer ones
+        with suppress(RuntimeError):  # the legacy flags are unreadable once `fp32_precision` is set
             precision = torch.get_float32_matmul_precision()
         with suppress(RuntimeError):
             allowed = cudnn.allow_tf32
@@ -135,14 +142,14 @@ def keeping_switches() -> Iterator[None]:
 
 @contextmanager
 def without_tf32() -> Iterator[None]:
-    """Within a training, compute as eval.py and infer.py do."""
+    """Disables TF32 within the block, so that a training run computes as eval.py and infer.py."""
     matmul, cudnn = torch.backends.cuda.matmul, torch.backends.cudnn
-    if hasattr(cudnn, "conv"):  # once a program has set these, reading `allow_tf32` is an error
+    if hasattr(cudnn, "conv"):  # once `fp32_precision` has been set, reading `allow_tf32` raises
         before = matmul.fp32_precision == "tf32", cudnn.conv.fp32_precision == "tf32"
     else:
         before = matmul.allow_tf32, cudnn.allow_tf32
     is_medium = False
-    with suppress(RuntimeError):  # likewise
+    with suppress(RuntimeError):  # this also raises once `fp32_precision` has been set
         is_medium = torch.get_float32_matmul_precision() == "medium"
     set_tf32(False)
     try:

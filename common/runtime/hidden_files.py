@@ -1,4 +1,4 @@
-"""Finds the files that hide each other after a new version was copied over an old one."""
+"""Finds modules that shadow each other after a new version was copied over an old one."""
 
 import os
 import sys
@@ -9,12 +9,12 @@ _FOLDERS = ("common", "lbm", "stereo", "moge", "pi3", "mvdiff")
 
 
 def warn_of_hidden_files(root: Path) -> None:
-    """Print a line for each kind of fault in the project's folders under `root`."""
+    """Warns about stale and shadowed modules in the project's folders under `root`."""
     if os.environ.get("LOCAL_RANK", "0") != "0":
         return
     stale, hidden = [], []
     for folder in (root / name for name in _FOLDERS):
-        if not (folder / "compat").is_dir():  # not copied, or a namesake in the host project
+        if not (folder / "compat").is_dir():  # absent, or the host project's folder of that name
             continue
         stale += _left_behind(folder)
         for path in sorted(folder.glob("[!_]*.py")):
@@ -30,7 +30,10 @@ def warn_of_hidden_files(root: Path) -> None:
 
 
 def _left_behind(folder: Path) -> Iterator[Path]:
-    """The files and packages at a path that compat/ forwards. Subfolders have their own compat/."""
+    """Yields the files and packages that remain at an old path which compat/ now redirects.
+
+    Subfolders have their own compat/.
+    """
     for compat in [folder / "compat", *sorted(folder.glob("*/compat"))]:
         for forwarder in sorted(compat.rglob("[!_]*.py")):
             former = compat.parent / forwarder.relative_to(compat)

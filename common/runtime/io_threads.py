@@ -5,7 +5,7 @@
     for line in in_threads(write, results):
         print(line)
 
-Decoders, encoders and NumPy release the interpreter's lock, so threads are enough.
+Decoders, encoders and NumPy release the GIL, so threads are enough.
 """
 
 from collections import deque
@@ -25,10 +25,10 @@ R = TypeVar("R")
 def in_threads(
     function: Callable[[T], R], items: Iterable[T], workers: int = 1
 ) -> Generator[R, None, None]:
-    """`map`, with the same results and errors in the same order, computed by worker threads.
+    """Like `map`, but computed by worker threads. Results and exceptions keep their order.
 
-    `items` is read by the caller's thread, at most `workers` + 1 ahead. A single worker calls the
-    function in order. When the generator ends or is closed, no call is running any more.
+    The caller's thread reads `items`, at most `workers` + 1 ahead. With one worker, the calls run
+    in order. Once the generator ends or is closed, no call is still running.
     """
     pool = ThreadPoolExecutor(workers)
     scope.on_exit(pool.shutdown, cancel_futures=True)  # a traceback may keep this generator open
@@ -41,7 +41,7 @@ def in_threads(
                 waiting.append(pool.submit(function, next(items)))
             except StopIteration:
                 break
-            except Exception as error:  # is raised after the results before it
+            except Exception as error:  # raise it only after yielding the earlier results
                 waiting.append(Future())
                 waiting[-1].set_exception(error)
                 break
@@ -54,7 +54,10 @@ def in_threads(
 
 
 def _start_workers(pool: ThreadPoolExecutor, count: int) -> None:
-    """Start them without work: the pool loses track of a thread if Ctrl-C comes while it starts."""
+    """Starts the pool's threads before they get real work.
+
+    The pool loses track of a thread if Ctrl-C arrives while that thread is starting.
+    """
     started = Event()
     try:
         for _ in range(count):
@@ -64,7 +67,7 @@ def _start_workers(pool: ThreadPoolExecutor, count: int) -> None:
 
 
 def ahead(items: Iterable[T]) -> Generator[T, None, None]:
-    """The items of an iterable, such as the frames of a video, read ahead by a worker thread."""
+    """Yields `items`, such as the frames of a video, prefetched by a worker thread."""
     with closing(in_threads(lambda rest: list(islice(rest, 1)), repeat(iter(items)))) as found:
         while one := next(found):
             yield one[0]

@@ -1,4 +1,4 @@
-"""How much memory is free, to decide at the start what fits."""
+"""Measures free memory, so that a command can decide at startup what fits."""
 
 import math
 import re
@@ -10,12 +10,12 @@ from . import system
 if TYPE_CHECKING:
     import torch
 
-# What PyTorch says on Linux, on Windows and on Apple's GPUs, and OpenCV
+# Out-of-memory messages of PyTorch (on Linux, Windows and Apple GPUs) and of OpenCV
 EXHAUSTED = ("allocate memory", "not enough memory", "backend out of memory", "Insufficient memory")
 
 
 def free_memory(device: "torch.device | str" = "cpu") -> float:
-    """How many bytes this process may still take on a device; infinite where unknown."""
+    """Returns the bytes that this process can still allocate on `device`; inf if unknown."""
     import torch  # slow, and synth needs only `free_ram`
 
     if torch.device(device).type == "cuda":
@@ -37,7 +37,7 @@ def free_ram() -> float:
 
 
 def is_exhausted(error: Exception) -> bool:
-    """Whether an error says that there was no memory left: each library has a kind of its own."""
+    """Whether `error` is an out-of-memory error. Each library raises a different type."""
     import torch
 
     if isinstance(error, MemoryError | torch.OutOfMemoryError):
@@ -46,11 +46,11 @@ def is_exhausted(error: Exception) -> bool:
 
 
 def control_groups() -> list[Path]:
-    """The folders of the groups, one in the other, whose limits hold for this process."""
+    """Returns the folders of the nested cgroups whose limits apply to this process."""
     folders = []
     for line in read(Path("/proc/self/cgroup")).splitlines():
         _, kinds, name = line.split(":", 2)
-        if kinds in ("", "memory"):  # version 2, or 1
+        if kinds in ("", "memory"):  # cgroup v2 or v1, respectively
             root = Path("/sys/fs/cgroup", kinds)
             group = root / name.strip("/")
             folders += [group, *(path for path in group.parents if path.is_relative_to(root))]
@@ -58,7 +58,7 @@ def control_groups() -> list[Path]:
 
 
 def numbers_in(path: Path) -> dict[str, int]:
-    """{name: number} of a file's lines "name number" or "name: number"; "" names a bare number."""
+    """Parses lines "name number" or "name: number" into a dict. A bare number gets the key ""."""
     lines = re.findall(r"^(?:([^\s:]+)[: \t]+)?(\d+)\b", read(path), re.MULTILINE)
     return {name: int(number) for name, number in lines}
 

@@ -8,13 +8,13 @@ _PARENT = __name__.removesuffix("common.runtime.patches")  # such as "trainers3d
 
 
 def forward_patches(name: str, *successors: ModuleType) -> None:
-    """Repeat assignments to the module `name` in its successors, for the names that they share.
+    """Forwards attribute assignments on the module `name` to `successors` with the same attribute.
 
     A moved function looks up its globals in its new module. Without this, a program that replaces
     `eval.load_model` would silently stop affecting `eval.open_model`.
     """
     module = sys.modules.get(name)
-    if module is None:  # a script that was loaded from its path, without being registered
+    if module is None:  # a script that was loaded by path, and is not in sys.modules
         return
     keys = {key for key in vars(module) if not key.startswith("__")}
     shared = {successor: keys & vars(successor).keys() for successor in successors}
@@ -30,10 +30,11 @@ def forward_patches(name: str, *successors: ModuleType) -> None:
 
 
 def import_on_demand(namespace: dict[str, object], **homes: str) -> None:
-    """Keep names that a module no longer imports, without loading them until a program asks.
+    """Keeps names available that a module no longer imports, by importing them on first access.
 
-    namespace: its `globals()`. homes: for each name, the module that defines it or that it is, as
-    "common.log" or ".dataset".
+    namespace: the module's `globals()`.
+    homes: {name: the module that defines it}, such as "common.log" or ".dataset". If the name is
+    itself a module, give that module's path.
     """
 
     def find(name: str) -> object:

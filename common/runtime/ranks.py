@@ -1,5 +1,7 @@
-"""This process's rank, and work that one rank does for all. Scripts use them through dist.py; the
-file readers import them here, so that reading a file does not import torch.
+"""The rank of this process, and running work on one rank while the others wait.
+
+Scripts use these functions through dist.py. File readers import them from here, so that reading a
+file does not import torch.
 """
 
 import itertools
@@ -13,11 +15,11 @@ from types import ModuleType
 from . import watch
 from .errors import Failure, reason_of
 
-CALLS = itertools.count()  # of `first`, the same on all ranks
+CALLS = itertools.count()  # counts the calls of `first`; the same on all ranks
 
 
 def _distributed() -> ModuleType | None:
-    """torch.distributed if it has a process group, which it cannot before it is imported."""
+    """Returns torch.distributed if a process group exists, else None. Does not import torch."""
     module = sys.modules.get("torch.distributed")
     return module if module and module.is_initialized() else None
 
@@ -37,8 +39,10 @@ def is_first_on_machine() -> bool:
 
 
 def first(work: Callable[[], object], on_each_machine: bool = False) -> None:
-    """Rank 0, or one process of each machine, does some work without a time limit; the others wait
-    for it, and fail with it. All ranks must call this alike.
+    """Runs `work` on rank 0, or on one process per machine, without a timeout.
+
+    The other ranks wait, and raise Failure if `work` fails. All ranks must call this in the same
+    way.
     """
     if world_size() == 1:
         with watch.unlimited():

@@ -15,16 +15,18 @@ import torch.distributed
 from . import scope, watch
 from .errors import Failure
 
-ROUTES = "/proc/net/route"  # IPv4's; numbers are hexadecimal, with the first byte last
+ROUTES = "/proc/net/route"  # the IPv4 routing table, with addresses in little-endian hexadecimal
 _REMEDY = "see the output of the other nodes, and raise `timeout` if they are only slow to start"
-group_options: dict[str, timedelta] = {}  # the process group's "timeout", once `join` has made it
+group_options: dict[str, timedelta] = {}  # `join` stores the process group's "timeout" here
 
 
 def each_has_a_gpu(
     store: torch.distributed.Store, number: int, world: int, gpu: str | None
 ) -> bool:
-    """Whether every rank has a GPU of its own, as NCCL wants it. gpu: this rank's by its unique
-    name: its number may be 0 for all, where each process is shown one GPU only.
+    """Whether every rank has a GPU of its own, as NCCL requires.
+
+    gpu: the unique name of this rank's GPU. The device index would not do: it is 0 on all ranks if
+    each process sees only one GPU.
     """
     store.set(f"gpu/{number}", gpu or "none")
     gpus = store.multi_get([f"gpu/{i}" for i in range(world)])
@@ -32,7 +34,7 @@ def each_has_a_gpu(
 
 
 def interface_to(host: str) -> str | None:
-    """The network interface that leads to a host, for this machine that of the default route."""
+    """Returns the network interface that routes to `host`; for localhost, the default route's."""
     routes = []
     with suppress(OSError):
         address = socket.inet_aton(socket.gethostbyname(host))
@@ -49,12 +51,12 @@ def join(timeout: float) -> None:
     store, number, world = _connect(wait)
     store = own_store(store, number, world, time.monotonic() + timeout)
     if world > int(os.environ.get("LOCAL_WORLD_SIZE", 1)):
-        # Gloo would take the address of this machine's name, which Debian maps to 127.0.1.1
+        # By default, gloo uses the address of the host name, which Debian maps to 127.0.1.1
         interface = interface_to(os.environ["MASTER_ADDR"])
         if interface:
             scope.set_variable("GLOO_SOCKET_IFNAME", interface)
     gpu = _name_of_gpu() if torch.cuda.is_available() else None
-    own_gpus = each_has_a_gpu(store, number, world, gpu)  # NCCL wants it
+    own_gpus = each_has_a_gpu(store, number, world, gpu)  # required by NCCL
     backend = "cpu:gloo,cuda:nccl" if own_gpus else "gloo"
     if gpu and not own_gpus and number == 0:
         print(
@@ -63,7 +65,7 @@ def join(timeout: float) -> None:
             f"({torch.cuda.device_count()} here), and with another launcher set LOCAL_RANK",
             flush=True,
         )
-    wait += timedelta(days=1)  # watch.py ends a wait, as it knows whether other ranks still work
+    wait += timedelta(days=1)  # leave timeouts to watch.py, which knows if other ranks are working
     options = {"store": store, "rank": number, "world_size": world, "timeout": wait}
     with watch.waiting():
         torch.distributed.init_process_group(backend, **options)
@@ -72,7 +74,7 @@ def join(timeout: float) -> None:
 
 
 def _name_of_gpu() -> str:
-    """The same for processes that share this one's GPU, and for no others."""
+    """Returns an ID of this process's GPU. It is equal only for processes that share the GPU."""
     index = torch.cuda.current_device()
     properties = torch.cuda.get_device_properties(index)
     if hasattr(properties, "uuid"):  # from PyTorch 2.5 on
@@ -82,7 +84,7 @@ def _name_of_gpu() -> str:
 
 
 def _connect(wait: timedelta) -> tuple[torch.distributed.Store, int, int]:
-    """The store, this rank, and the number of ranks."""
+    """Returns (store, rank, world size)."""
     missing = [name for name in ("WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT") if not os.getenv(name)]
     try:
         return next(torch.distributed.rendezvous("env://", timeout=wait))
@@ -100,9 +102,10 @@ def _connect(wait: timedelta) -> tuple[torch.distributed.Store, int, int]:
 def own_store(
     store: torch.distributed.Store, number: int, world: int, deadline: float
 ) -> torch.distributed.Store:
-    """The part of torchrun's store that belongs to this start alone: after a restart it still holds
-    the addresses of the dead. It is named by a token of each process, and counts once every rank
-    has read the same ones.
+    """Returns a namespace in torchrun's store that is unique to this launch.
+
+    After a restart, the store still holds the addresses of the dead processes. The namespace is a
+    hash of one random token per rank, and is accepted once all ranks have read the same tokens.
     """
     store.set(f"token/{number}", uuid.uuid4().hex)
     keys = [f"token/{i}" for i in range(world)]
@@ -110,7 +113,7 @@ def own_store(
     while time.monotonic() < deadline:
         try:
             tokens = store.multi_get(keys)
-        except torch.distributed.DistStoreError:  # its time is up
+        except torch.distributed.DistStoreError:  # the store has timed out
             break
         name = hashlib.sha256(b"".join(tokens)).hexdigest()
         if store.add(name, int(name != mine)) == world:

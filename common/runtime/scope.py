@@ -1,8 +1,8 @@
-"""What a command takes from its process, and gives back when it ends.
+"""Tracks the process-wide changes that a command makes, and undoes them when it ends.
 
 A command is a script's main(), which may run in a notebook or in another program. Code that starts
-a thread, takes a signal or changes a setting registers with `on_exit` how to undo that. Outside a
-command nothing is undone, so a program that calls such code itself keeps what it has set.
+a thread, installs a signal handler or changes a setting registers its cleanup with `on_exit`.
+Outside a command nothing is undone, so a program that calls such code directly keeps the changes.
 """
 
 import os
@@ -21,9 +21,10 @@ class Command:
     main: Callable[..., Any]
     owns_process: bool = False  # it was started as a script, and the process ends with it
     is_training: bool = False
-    was_interrupted: bool = False  # by a Ctrl-C that is raised only at its end
-    token: object = field(default_factory=object)  # a key for caches, which keeps nothing alive
-    thread: int = field(default_factory=threading.get_ident)  # a loader's threads see it too
+    was_interrupted: bool = False  # Ctrl-C was pressed; KeyboardInterrupt is deferred to the end
+    token: object = field(default_factory=object)  # a cache key that holds no references
+    # The thread that runs the command. A data loader's threads see the same `Command`
+    thread: int = field(default_factory=threading.get_ident)
     undo: ExitStack = field(default_factory=ExitStack)
 
 
@@ -36,14 +37,14 @@ def current() -> Command | None:
 
 
 def training() -> Command | None:
-    """That command, if it is a training."""
+    """Returns the current command if it is a training run, otherwise None."""
     command = current()
     return command if command and command.is_training else None
 
 
 @contextmanager
 def running(command: Command) -> Iterator[None]:
-    """The block of a command. However it ends, the calls of `on_exit` run, the last one first."""
+    """Runs the block as `command`. On any exit, the `on_exit` callbacks run in reverse order."""
     with command.undo:
         command.undo.callback(_current.reset, _current.set(command))
         try:
@@ -57,8 +58,10 @@ def running(command: Command) -> Iterator[None]:
 
 
 def _drop_frames(error: BaseException | None) -> None:
-    """A notebook keeps the last traceback, whose variables and closures would keep the network in
-    memory. The frames of a bug are left for the debugger.
+    """Clears the traceback frames of an interrupt or exit, to free memory.
+
+    A notebook keeps the last traceback, whose variables and closures would keep the network in
+    memory. This is not called for other exceptions, whose frames a debugger may need.
     """
     while error:
         entry = error.__traceback__
@@ -77,7 +80,7 @@ def on_exit(undo: Callable[..., Any], *arguments: Any, **options: Any) -> None:
 
 
 def set_attribute(owner: object, name: str, value: object) -> None:
-    """`setattr`, until the command ends."""
+    """Like `setattr`, but restores the old value when the command ends."""
     on_exit(setattr, owner, name, getattr(owner, name))
     setattr(owner, name, value)
 
@@ -101,10 +104,10 @@ def is_main_thread() -> bool:
 
 
 def start_thread(work: Callable[..., None], *arguments: Any) -> threading.Thread:
-    """Run work(*arguments, ended) in the background. The event is set when the command ends."""
+    """Runs work(*arguments, ended) in a thread. `ended` is an Event, set when the command ends."""
     ended = threading.Event()
     thread = threading.Thread(target=work, args=(*arguments, ended), daemon=True)
     thread.start()
-    on_exit(thread.join, 1)  # it may be waiting for a machine that is gone
+    on_exit(thread.join, 1)  # with a timeout, as the thread may be waiting for a dead node
     on_exit(ended.set)
     return thread

@@ -6,7 +6,7 @@ from . import system
 
 
 def command(*words: object) -> str:
-    """The words as one line, each quoted where the shell needs it.
+    """Joins `words` into one command line, quoting each where the shell needs it.
 
     Pass local paths as `Path`: one that starts with a dash gets `./`, so that it is not taken for
     an option. Placeholders are plain capitals, such as OUT.

@@ -1,4 +1,4 @@
-"""How a training hears SIGTERM and Ctrl-C, so that it can save before it ends."""
+"""Handles SIGTERM and Ctrl-C during training, so that the run can save before it exits."""
 
 import multiprocessing
 import os
@@ -17,13 +17,15 @@ INTERRUPTED = (
     "interrupted: run the same command to resume from the last checkpoint, if there is one"
 )
 _SAVING = "Ctrl-C: saving within two steps; press it again to stop at once, without saving"
-_ECHO = 0.5  # seconds within which a wrapper such as `uv run` repeats a Ctrl-C
+_ECHO = 0.5  # seconds in which a second Ctrl-C is ignored: wrappers such as `uv run` repeat it
 _listening: list[scope.Command] = []
 
 
 def listen(note: Callable[[int, FrameType | None], None], has_steps: Callable[[], bool]) -> None:
-    """Call `note` on a stop signal. Within a command, the first Ctrl-C is one too if the training
-    `has_steps` to save; its KeyboardInterrupt is then raised when the command ends.
+    """Installs `note` as the handler of the stop signals.
+
+    Within a command, the first Ctrl-C also counts as a stop signal if `has_steps()` is true, that
+    is, if there is progress to save. Its KeyboardInterrupt is then deferred until the command ends.
     """
     for number in system.stop_signals():
         scope.set_handler(number, note)
@@ -42,7 +44,7 @@ def listen(note: Callable[[int, FrameType | None], None], has_steps: Callable[[]
             return
         if not has_steps():
             raise KeyboardInterrupt
-        if "TORCHELASTIC_RUN_ID" in os.environ:  # torchrun repeats a signal that all have received
+        if "TORCHELASTIC_RUN_ID" in os.environ:  # torchrun resends a signal that all ranks have got
             note(number, frame)
         elif not command.was_interrupted:
             pressed = time.monotonic()
@@ -58,13 +60,16 @@ def listen(note: Callable[[int, FrameType | None], None], has_steps: Callable[[]
             raise KeyboardInterrupt
         command.was_interrupted = True
 
-    if signal.getsignal(signal.SIGINT) is signal.default_int_handler:  # not a program's own
+    # Do not replace a handler that the host program has installed
+    if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
         scope.set_handler(signal.SIGINT, interrupt)
 
 
 def exit_interrupted(command: scope.Command | None) -> NoReturn:
-    """End a command after Ctrl-C, without a traceback. A script dies of SIGINT, because only that
-    stops a shell script around it. Shells report 130, which is the exit code in other programs.
+    """Ends a command after Ctrl-C, without a traceback.
+
+    A script terminates by SIGINT, because only that also stops an enclosing shell script. Shells
+    report this as exit code 130. A command inside another program calls sys.exit(130) instead.
     """
     if command and command.owns_process:
         sys.excepthook = lambda *_: None
@@ -77,18 +82,20 @@ def _die_at_once() -> NoReturn:
         child.kill()
     signal.signal(signal.SIGINT, signal.SIG_DFL)
     signal.raise_signal(signal.SIGINT)
-    os._exit(130)  # the first process of a container survives that signal
+    os._exit(130)  # PID 1 in a container survives SIGINT
 
 
 def _say(line: str) -> None:
-    """A handler cannot use `print`, which it may have interrupted."""
+    """Writes `line` to stderr. A signal handler must avoid `print`, which it may interrupt."""
     with suppress(OSError):
         os.write(2, f"\n{line}\n".encode())
 
 
 def _leave_process_group(_: object) -> None:
-    """A terminal and torchrun signal a whole process group. The workers of a user's DataLoader must
-    outlive that, as the training makes another step before it saves.
+    """Moves a forked worker of a user's DataLoader to its own process group.
+
+    Terminals and torchrun signal the whole process group. The workers must survive that, because
+    the run trains one more step before it saves.
     """
     is_ours = signal.SIGTERM in signal.pthread_sigmask(signal.SIG_BLOCK, [])  # see data.py
     if _listening and not is_ours:

@@ -1,4 +1,4 @@
-"""What differs between Linux, macOS and Windows. No other file asks which of them it runs on."""
+"""Code that differs between Linux, macOS and Windows. No other file checks the platform."""
 
 import ctypes
 import getpass
@@ -29,9 +29,9 @@ IS_NATIVE_LINUX = sys.platform == "linux" and "microsoft" not in platform.releas
 # macOS has fork, but its libraries may crash after one
 CAN_FORK = sys.platform == "linux" and hasattr(signal, "pthread_sigmask")
 LISTS_OPEN_FILES = os.path.isdir("/proc/self/fd")
-# A training saves and ends on these. SIGBREAK is Ctrl-Break on Windows
+# Signals on which a run saves a checkpoint and exits. SIGBREAK is Ctrl-Break on Windows
 STOP_SIGNALS = [each for each in signal.Signals if each.name in ("SIGTERM", "SIGUSR1", "SIGBREAK")]
-RETRIES = (0.1, 0.2, 0.5, 1, 2, 4)  # seconds before another try at a file that is in use
+RETRIES = (0.1, 0.2, 0.5, 1, 2, 4)  # seconds to wait before each retry on a file that is in use
 
 
 # ------------------------------------------------------------------------------ files
@@ -44,7 +44,7 @@ def open_files() -> set[tuple[str, str]]:
     found = set()
     for number in os.listdir("/proc/self/fd") if LISTS_OPEN_FILES else ():
         link = f"/proc/self/fd/{number}"
-        with suppress(OSError):  # closed by now, as that of the listing is
+        with suppress(OSError):  # already closed, like the descriptor that `listdir` used
             target = os.readlink(link)
             if os.lstat(link).st_mode & stat.S_IRUSR and not target.startswith("/dev/shm/torch_"):
                 found.add((number, target))
@@ -52,12 +52,14 @@ def open_files() -> set[tuple[str, str]]:
 
 
 def with_slashes(path: str | Path) -> str:
-    """A path as text with /, as indexes and packed data sets have it on every system."""
+    """Returns `path` with forward slashes, as indexes and packed data sets use on every system."""
     return str(path).replace("\\", "/") if IS_WINDOWS else str(path)
 
 
 def replace(source: str | Path, target: str | Path) -> None:
-    """os.replace. Windows refuses it while a viewer or a virus scanner has a file open."""
+    """`os.replace`, with retries on Windows, where it fails while another program, such as a viewer
+    or a virus scanner, has the file open.
+    """
     for wait in RETRIES if IS_WINDOWS else ():
         try:
             return os.replace(source, target)
@@ -67,7 +69,7 @@ def replace(source: str | Path, target: str | Path) -> None:
 
 
 def sync_folder(folder: Path) -> None:
-    """Flush the names in a folder to the disk. Windows has no such call."""
+    """Flushes a folder's directory entries to disk. Does nothing on Windows, which cannot."""
     if IS_WINDOWS:
         return
     descriptor = os.open(folder, os.O_RDONLY)
@@ -78,11 +80,13 @@ def sync_folder(folder: Path) -> None:
 
 
 def lock_file(file: IO[str]) -> None:
-    """Lock an open file until it is closed or the process ends. BlockingIOError or PermissionError
-    where another process has locked it.
+    """Locks an open file until it is closed or the process ends.
+
+    Raises BlockingIOError or PermissionError if another process holds the lock.
     """
     if sys.platform == "win32":
-        os.lseek(file.fileno(), 2**20, os.SEEK_SET)  # far behind the text, which others may read
+        # Lock a byte far past the content, so that other processes can still read the file
+        os.lseek(file.fileno(), 2**20, os.SEEK_SET)
         msvcrt.locking(file.fileno(), msvcrt.LK_NBLCK, 1)
     elif fcntl:
         fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -91,7 +95,7 @@ def lock_file(file: IO[str]) -> None:
 
 
 def remove_and_close(path: Path, file: IO[str]) -> None:
-    """Remove a locked file, while it is still locked; Windows removes only closed files."""
+    """Deletes a locked file before releasing the lock. On Windows, it has to be closed first."""
     with file:
         if sys.platform == "win32":
             file.close()
@@ -99,7 +103,7 @@ def remove_and_close(path: Path, file: IO[str]) -> None:
 
 
 def user() -> str:
-    """A word that tells the users of a machine apart."""
+    """Returns the current user's ID, or the user name on systems without IDs."""
     return str(os.getuid()) if hasattr(os, "getuid") else getpass.getuser()
 
 
@@ -107,7 +111,7 @@ def user() -> str:
 
 
 def stop_signals() -> list[signal.Signals]:
-    """STOP_SIGNALS and the hang-up of a terminal, unless that is ignored, as under nohup."""
+    """Returns STOP_SIGNALS and SIGHUP, unless SIGHUP is ignored, as under nohup."""
     hang_up = getattr(signal, "SIGHUP", None)
     if hang_up is None or signal.getsignal(hang_up) == signal.SIG_IGN:
         return STOP_SIGNALS
@@ -115,7 +119,7 @@ def stop_signals() -> list[signal.Signals]:
 
 
 def quote(word: str | Path) -> str:
-    """A word of a command line, as this system's shell takes it."""
+    """Quotes one command-line argument for this system's shell."""
     return subprocess.list2cmdline([word]) if IS_WINDOWS else shlex.quote(str(word))
 
 
@@ -124,7 +128,10 @@ def command_line(words: Iterable[str | Path]) -> str:
 
 
 def print_any_letter() -> None:
-    """Have pipes and files take any name. On Windows they have a code page of 256 letters."""
+    """Switches stdout and stderr to UTF-8 on Windows, so that any file name can be printed.
+
+    There, pipes and files default to a code page of 256 characters.
+    """
     if sys.platform == "win32":
         for stream in (sys.stdout, sys.stderr):
             if hasattr(stream, "reconfigure"):
@@ -135,7 +142,7 @@ def print_any_letter() -> None:
 
 
 def peak_memory() -> float:
-    """The most main memory that this process has used, in bytes."""
+    """Returns the peak RAM use of this process, in bytes."""
     if sys.platform == "win32":
         counters = (ctypes.c_size_t * 9)()  # PROCESS_MEMORY_COUNTERS
         this_process = ctypes.c_void_p(-1)
@@ -148,12 +155,12 @@ def peak_memory() -> float:
 
 
 def free_main_memory() -> float:
-    """The bytes that are free, where there is no /proc to tell; infinite where unknown."""
+    """Returns the free RAM in bytes on systems without /proc; inf if unknown."""
     if sys.platform == "win32":
         status = (ctypes.c_uint64 * 8)(64)  # MEMORYSTATUSEX, which begins with its size
         ctypes.windll.kernel32.GlobalMemoryStatusEx(status)
         return status[2]  # ullAvailPhys
-    if sys.platform == "darwin":  # it keeps next to nothing free, and makes room: count on half
+    if sys.platform == "darwin":  # macOS keeps little RAM free but reclaims it: assume half
         return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") / 2
     return math.inf
 
@@ -167,8 +174,9 @@ def address_limit() -> float:
 
 
 def keep_freed_memory() -> None:
-    """With glibc: to return it each time takes a sixth of moge's step on a CPU, and a tenth of the
-    time of its loader.
+    """Stops glibc's malloc from returning freed memory to the operating system.
+
+    Returning it costs a sixth of moge's step time on a CPU, and a tenth of its data loading time.
     """
     if sys.platform == "linux" and platform.libc_ver()[0] == "glibc":
         mallopt = ctypes.CDLL(None).mallopt

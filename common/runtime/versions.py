@@ -1,22 +1,22 @@
-"""The oldest libraries that the code runs on."""
+"""Checks the minimum versions of the required libraries."""
 
 import re
 import sys
 import warnings
 from pathlib import Path
 
-# By module, as in requirements.txt
+# {module: (library name, minimum version)}, as in requirements.txt
 FLOOR = {"torch": ("PyTorch", "2.4"), "numpy": ("NumPy", "1.26"), "cv2": ("OpenCV", "4.10")}
 
 
 def is_older(version: str, needed: str) -> bool:
-    """By the first two numbers, so that a build such as 2.4.0a0+nv24.6 counts as 2.4."""
+    """Compares only the major and minor version, so that 2.4.0a0+nv24.6 counts as 2.4."""
     numbers = lambda text: [int(number) for number in re.findall(r"\d+", text)[:2]]
     return numbers(version) < numbers(needed)
 
 
 def too_old() -> str:
-    """A line about the imported libraries that are below the floor; "" if none is."""
+    """Returns an error message for the imported libraries that are too old, or "" if none is."""
     faults = []
     for module, (name, needed) in FLOOR.items():
         library = sys.modules.get(module)
@@ -26,7 +26,10 @@ def too_old() -> str:
 
 
 def check_at_import() -> None:
-    """End one of the project's scripts before its imports fail. Another program gets a warning."""
+    """Exits if a library is too old, before a script's imports fail with a less clear error.
+
+    Programs other than this project's scripts only get a warning.
+    """
     fault = too_old()
     if not fault:
         return

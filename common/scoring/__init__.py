@@ -1,3 +1,4 @@
-"""Scores: benchmark protocols, and the history of a run's validations.
-Of the other subfolders, it imports files/ and options/.
+"""Scoring: benchmark protocols and the history of a run's validation metrics.
+
+Among the other subpackages, this one imports files/ and options/.
 """

@@ -1,17 +1,17 @@
 """The papers' benchmarks, for `eval.py --benchmark NAME`.
 
-Each folder has its protocols in configs/benchmarks.yaml: under `benchmarks` by name, and under
-`shared` what holds for all of them. A protocol has
+Each system defines its protocols in its configs/benchmarks.yaml: `benchmarks` lists them by name,
+and `shared` holds the keys common to all. A protocol has these keys:
 
-    title         what the paper calls it
+    title         the benchmark's name in the paper
     count, unit   the size of the complete set, such as 30 videos
-    count_within  optional: by how many a complete download may differ from that; it gets a note
-    options       values for the options of eval.py. They replace its defaults; an option that is
-                  typed still counts, and is reported as a deviation
+    count_within  optional tolerance on `count`: a difference within it gets a note, not a warning
+    options       values that replace the defaults of eval.py's options. The command line can still
+                  override them, which is reported as a deviation
     published     {name: {checkpoint, source, scores}}
-    note          what else to know when comparing
+    note          anything else to know when comparing with the published scores
 
-and further keys that the folder's file explains.
+Any other keys are explained in the system's own file.
 """
 
 import textwrap
@@ -29,7 +29,7 @@ Scores = dict[str, dict[str, float]]  # {column of the table: {metric: value}}
 
 
 def read_protocols(file: Path) -> dict[str, config.Config]:
-    """{name: protocol} of a benchmarks.yaml, each with the shared keys and options."""
+    """Returns {name: protocol} from a benchmarks.yaml, with shared keys and options merged in."""
     content = config.read(file)
     protocols = {}
     for name, own in content.benchmarks.items():
@@ -51,7 +51,7 @@ def parse_with_benchmark(parser: ArgumentParser, file: Path) -> Namespace:
 
 
 class Benchmark:
-    """A run of the benchmark that a command line names, and how it deviates from the protocol."""
+    """One evaluation on the benchmark `args.benchmark`. Records deviations from its protocol."""
 
     def __init__(self, file: Path, args: Namespace):
         self.name: str = args.benchmark
@@ -76,7 +76,7 @@ class Benchmark:
             print(f"WARNING: {deviation}", flush=True)
 
     def check_count(self, found: int, expected: int | None = None, unit: str = "") -> None:
-        """Warn unless the data has the size of the benchmark, or of a part of it."""
+        """Warn if `found` differs from `expected` (default: the size of the whole benchmark)."""
         expected = expected or self.protocol.count
         unit = unit or self.protocol.unit
         if 0 < abs(found - expected) <= self.protocol.get("count_within", 0):
@@ -93,7 +93,7 @@ class Benchmark:
             self.warn(f"{tried - scored} of {tried} {unit} could not be evaluated")
 
     def result(self, scores: Scores, count: int) -> dict[str, Any]:
-        """What a result file says of the benchmark. count: how many of its units were scored."""
+        """Returns the benchmark entry of a result file. count: the number of units scored."""
         published = self.protocol.get("published", {})
         metrics = dict.fromkeys(name for entry in published.values() for name in entry.scores)
         compared = {}
@@ -120,7 +120,7 @@ def runs_on_cuda(args: Namespace) -> bool:
 
 
 def in_words(value: Any) -> str:
-    """The value of an option, for a message."""
+    """Formats an option's value for a message."""
     if isinstance(value, list):
         return " ".join(map(str, value))
     if isinstance(value, bool):
@@ -129,7 +129,10 @@ def in_words(value: Any) -> str:
 
 
 def write_scores(path: Path, content: dict, rows: list[dict], result: dict | None) -> None:
-    """`write_results`, with a `Benchmark.result` if there is one: a key in JSON, columns in CSV."""
+    """Calls `write_results`, adding `result` if it is given: as a JSON key, or as CSV columns.
+
+    result: the return value of `Benchmark.result`.
+    """
     if result:
         content = content | {"benchmark": result}
         columns = {"benchmark": result["name"], "deviations": "; ".join(result["deviations"])}
@@ -138,7 +141,7 @@ def write_scores(path: Path, content: dict, rows: list[dict], result: dict | Non
 
 
 def comparison(result: dict[str, Any]) -> str:
-    """A `Benchmark.result` as the last lines of a run: the scores beside the published ones."""
+    """Formats a `Benchmark.result` as a table of this run's scores beside the published ones."""
     cells = {}  # {column: {metric: text}}
     for column, scores in result["scores"].items():
         cells[column] = {name: f"{value:.4g}" for name, value in scores.items()}

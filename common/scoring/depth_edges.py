@@ -1,4 +1,4 @@
-"""Which depth labels can be paired with a prediction of another resolution."""
+"""Selects the depth labels that can be compared with a prediction at another resolution."""
 
 import cv2
 import numpy as np
@@ -7,12 +7,13 @@ _JUMP = 2.0  # a larger ratio of neighbouring depths is an edge
 
 
 def away_from_edges(depth: np.ndarray, reach: int = 1) -> np.ndarray:
-    """The labels (H, W) bool of a depth map, 0 where unknown, that have neither a depth edge nor an
-    unlabelled region within `reach` pixels. After resizing, the others may get the prediction for
-    the surface behind them, which outdoors is many times as far.
+    """Returns a mask (H, W) of the labels with no depth edge or hole within `reach` pixels.
 
-    Gaps between sparse labels, as of lidar, are bridged by widening the neighbourhood until half of
-    the labels remain. If they never do, all count.
+    `depth` is 0 where unknown. After resizing, a pixel near an edge may get the prediction for the
+    surface behind it, which outdoors is many times as far away.
+
+    Gaps between sparse labels (such as lidar) are bridged by widening the neighbourhood until at
+    least half of the labels are kept. If no width achieves that, all labels are kept.
     """
     depth = depth.astype(np.float32)
     known = depth > 0

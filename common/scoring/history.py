@@ -1,14 +1,13 @@
-"""The scores of a run's validations, and what follows: which weights are the best, and whether
-the training still helps.
+"""A run's validation history, used to pick the best weights and to decide on early stopping.
 
-WORKSPACE/progress.json holds it, for later starts of the run and for scripts:
+It is stored in WORKSPACE/progress.json, for resuming and for scripts:
 
     {"best": step, "verdict": text, "scores": {step: {"own": {measure: score}, "reference": ...}},
-     "baseline": {"name": of a method without training, "own": ..., "reference": ...}, ...}
+     "baseline": {"name": of a training-free method, "own": ..., "reference": ...}, ...}
 
-"own" are the validation samples, "reference" others of the kind that the run's first weights were
-trained on. Between 0 and 1 a "step" is a share of the way from the first weights to the last ones,
-see `blends`.
+"own" is the validation set. "reference" is data like that on which the initial weights were
+trained. A "step" between 0 and 1 denotes a blend: it is the interpolation factor between the
+initial and the last weights. See `Validation.blend`.
 """
 
 import hashlib
@@ -24,54 +23,55 @@ import numpy as np
 
 from ..config import flatten
 
-NOTICEABLE = 0.01  # share by which a score must change to count as changed
-FEW = 10  # samples: what fewer say is mostly chance
-_FEW_STEPS = 50  # a shorter run is a trial
+NOTICEABLE = 0.01  # smallest relative change of a score that counts as a change
+FEW = 10  # scores on fewer samples than this are mostly noise
+_FEW_STEPS = 50  # runs with fewer steps are only trials
 SETS = {"own": "own samples", "reference": "reference"}
 Scores = dict[str, dict[str, float]]  # {"own" or "reference", or a sample: {measure: score}}
 
 
 @dataclass(frozen=True)
 class Measure:
-    """A validation score that is followed. The first of several decides which weights are best."""
+    """A tracked validation metric. The first in a list of measures selects the best weights."""
 
-    name: str  # among the scores of a validation
+    name: str  # its key in the validation's scores
     title: str
     unit: str = ""
-    factor: float = 1.0  # from the score to the unit
+    factor: float = 1.0  # multiplies the raw score to convert it to `unit`
     higher_is_better: bool = False
 
     @property
     def heading(self) -> str:
-        """Its name, unit and direction."""
+        """The title, the unit and an arrow that points in the better direction."""
         unit = f" ({self.unit})" if self.unit else ""
         return f"{self.title}{unit} {'↑' if self.higher_is_better else '↓'}"
 
     def loss(self, before: float, now: float) -> float:
-        """By which share of `before` the score is worse now; negative where it is better."""
+        """Returns the relative change from `before` to `now`: > 0 if worse, < 0 if better."""
         change = (now - before) / max(abs(before), 1e-12)
         return -change if self.higher_is_better else change
 
     def text(self, value: float, error: float = math.nan) -> str:
-        """The score in its unit, and its standard error where that is known."""
+        """Formats `value` in the display unit, with its standard error `error` if known."""
         spread = f" ± {self.factor * error:.2g}" if math.isfinite(error) else ""
         return f"{self.factor * value:.4g}{spread} {self.unit}".strip()
 
 
 @dataclass
 class Result:
-    """What weights, or a method without training, reach on some samples."""
+    """The scores of a model, or of a training-free baseline, on a set of samples."""
 
-    means: dict[str, float]  # all scores
-    samples: dict[str, dict[str, float]]  # those of each sample, by its name
-    pictures: dict[int, list[np.ndarray]] = field(default_factory=dict)  # of some samples: a row
-    names: dict[int, str] = field(default_factory=dict)  # of the samples in `pictures`
+    means: dict[str, float]  # {metric: mean}, for all metrics
+    samples: dict[str, dict[str, float]]  # {sample name: its scores}
+    # a row of images for each visualized sample
+    pictures: dict[int, list[np.ndarray]] = field(default_factory=dict)
+    names: dict[int, str] = field(default_factory=dict)  # names of the samples in `pictures`
     sets: Scores = field(default_factory=dict)  # the means of each data set; {} without labels
-    # {sample: the mesh or sequence that it is from}, where several samples may share one
+    # {sample: its source mesh or sequence}, if several samples may come from the same source
     sources: dict[str, str] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        """With several sets, `means` also has their scores, as "SET/score"."""
+        """If there are several data sets, adds each one's scores to `means` as "SET/score"."""
         for name, scores in self.sets.items() if len(self.sets) > 1 else ():
             self.means = self.means | {f"{name}/{key}": it for key, it in scores.items()}
 
@@ -82,18 +82,18 @@ class Result:
 
     @property
     def independent(self) -> int:
-        """The number of samples, counting those of one source as one."""
+        """The number of independent samples: samples from the same source count as one."""
         return len({self.sources.get(name, name) for name in self.samples})
 
     def followed(self, measures: Sequence[Measure]) -> dict[str, float]:
-        """The means of these measures, and the first one's of each of several sets."""
+        """Returns the means of `measures`, plus `measures[0]` per data set if there are several."""
         keys = [it.name for it in measures]
         keys += [f"{name}/{measures[0].name}" for name in self.sets]
         return {key: float(self.means[key]) for key in keys if key in self.means}
 
 
 def mean_over_sets(sets: Scores) -> dict[str, float]:
-    """Each score's mean over the sets that have it, whatever their sizes."""
+    """Averages each metric over the data sets that have it, weighting all sets equally."""
     return _means_by_key(item for scores in sets.values() for item in scores.items())
 
 
@@ -105,7 +105,7 @@ def _means_by_key(items: Iterable[tuple[str, float]]) -> dict[str, float]:
 
 
 def measures_by_set(first: Measure, scores: dict[str, float]) -> list[Measure]:
-    """The first measure on each set that is among scores from `Result.followed`."""
+    """Returns a copy of `first` for each data set in `scores` (from `Result.followed`)."""
     suffix = f"/{first.name}"
     titles = {key: f"{first.title} on {key.removesuffix(suffix)}" for key in scores}
     return [replace(first, name=key, title=titles[key]) for key in scores if key.endswith(suffix)]
@@ -113,27 +113,29 @@ def measures_by_set(first: Measure, scores: dict[str, float]) -> list[Measure]:
 
 @dataclass
 class Progress:
-    """The scores of a run, the same on all ranks. allowed: share by which the best weights may be
-    worse on the reference than the first ones. patience: validations in a row without better
-    weights after which the run ends; 0: never. options: those of the validation, scores of others
-    cannot be compared.
+    """A run's validation history, identical on all ranks.
+
+    allowed: the largest relative regression on the reference data, compared with the initial
+        weights, that the best weights may have.
+    patience: stop after this many consecutive validations without improvement; 0: never.
+    options: the validation options. Scores obtained with other options are not comparable.
     """
 
     measures: list[Measure]
     allowed: float
     patience: int
     options: dict
-    scores: dict[float, Scores] = field(default_factory=dict)  # by step, or by share of the way
-    first: dict[str, Scores] = field(default_factory=dict)  # of each sample of a set, at step 0
+    scores: dict[float, Scores] = field(default_factory=dict)  # by step, or by a blend's factor
+    first: dict[str, Scores] = field(default_factory=dict)  # {set: per-sample scores at step 0}
     count: dict[str, int] = field(default_factory=lambda: {"own": 0, "reference": 0})  # samples
     baseline: dict = field(default_factory=dict)
     best: float | None = None
     run: str = ""  # `Record.name`
     scored_on: str = ""  # a digest of the names of the validation samples
     gone: list[int] = field(default_factory=list)  # steps whose weights no longer exist
-    waited: int = 0  # validations since the last one that brought better weights
-    last_scored: int = -1  # the last step that has counted for that
-    initial: dict = field(default_factory=dict)  # the first weights' settings
+    waited: int = 0  # number of validations since the last improvement
+    last_scored: int = -1  # the last step that updated `waited`
+    initial: dict = field(default_factory=dict)  # the settings of the initial weights
     compared: dict = field(default_factory=dict)  # a `Comparison`: the final evaluation
     labels: str = ""  # a digest of the validation files
 
@@ -151,24 +153,28 @@ class Progress:
         return json.dumps(value, indent=1)
 
     def load(self, content: str, any_options: bool = False) -> bool:
-        """Take up the scores of an earlier start of this run. False where they are of other
-        options: then they are only taken with `any_options`.
+        """Restores the history from `content`, the text of this run's progress.json.
+
+        Returns False if the stored scores used other validation options; they are then loaded only
+        if `any_options` is set. A damaged file or another run's file is ignored (returns True).
         """
         try:
             stored = json.loads(content)
         except ValueError:  # damaged
             return True
         options = stored.get("val", {})
-        options = json.loads(options) if isinstance(options, str) else options  # of 9c32a4c
+        # Commit 9c32a4c stored the options as a JSON string
+        options = json.loads(options) if isinstance(options, str) else options
         then = flatten(options)
         now = flatten(self.options)
-        is_alike = all(then[key] == now[key] for key in then.keys() & now.keys())  # others are new
+        # Compare only the keys that both have: the others are newly added options
+        is_alike = all(then[key] == now[key] for key in then.keys() & now.keys())
         if self.run and stored.get("run") not in (None, "", self.run):
             return True
         if not is_alike and not any_options:
             return False
         for key, row in stored["scores"].items():
-            share = row.pop("share", None)  # of 9c32a4c, which counted on after the last step
+            share = row.pop("share", None)  # 9c32a4c stored blends as steps after the last one
             self.scores[share or json.loads(key)] = today(row)
         self.baseline = today(stored["baseline"])
         self.first = stored.get("first", {})
@@ -184,7 +190,7 @@ class Progress:
         return is_alike
 
     def drop_after(self, step: int) -> None:
-        """Forget the scores of later steps, which the run has gone back from, and their blends."""
+        """After a rollback to `step`, drops the scores of all later steps and of all blends."""
         if self.steps and self.steps[-1] > step:
             self.scores = {old: self.scores[old] for old in self.steps if old <= step}
             self.gone = [old for old in self.gone if old <= step]
@@ -195,7 +201,7 @@ class Progress:
             self.last_scored = max(self.steps, default=-1)
 
     def clear(self) -> None:
-        """Forget all scores, as they are of other samples."""
+        """Drops all scores. Used when the validation samples have changed."""
         self.scores = {}
         self.first = {}
         self.baseline = {}
@@ -205,18 +211,18 @@ class Progress:
         self.best = None
 
     def mark_gone(self, step: float) -> None:
-        """The weights of a step no longer exist, so they cannot be the best."""
+        """Records that the weights of `step` no longer exist, so it cannot be the best step."""
         if isinstance(step, int):
             self.gone.append(step)
         else:
-            del self.scores[step]  # a blend can be made again
+            del self.scores[step]  # a blend can be recomputed
         self.best = self.find_best()
 
     # ------------------------------------------------------------------------------ scores
 
     def add(self, step: float, results: dict[str, Result]) -> bool:
-        """Take the results of a validation. Returns whether these are the best weights so far."""
-        self.scores.pop(step, None)  # the last one stands at the end
+        """Records the validation results of `step`. Returns whether it is the best step so far."""
+        self.scores.pop(step, None)  # so that the newest entry is last in the dict
         self.scores[step] = self.followed(results)
         self.count |= {name: len(result.samples) for name, result in results.items()}
         if results["own"].sources:
@@ -225,23 +231,23 @@ class Progress:
             self.first = {name: result.samples for name, result in results.items()}
         self.scored_on = names_digest(results)
         self.best = self.find_best()
-        if isinstance(step, int) and step > self.last_scored:  # not one that is scored again
+        if isinstance(step, int) and step > self.last_scored:  # skip blends and re-scored steps
             self.last_scored = step
             is_best = self.find_best(with_blends=False) in (None, step)
             self.waited = 0 if is_best else self.waited + 1
         return self.best == step
 
     def repeats(self, step: float, results: dict[str, Result]) -> bool:
-        """Whether the weights of a step get the scores that they had, up to a GPU's rounding.
+        """Returns whether `results` reproduce the stored scores of `step`, up to GPU rounding.
 
-        The further measures are noisier. They count only where no digest can reveal other labels,
-        as in a user's class or a packed set.
+        The secondary metrics are noisier. They are compared only if there is no label digest to
+        reveal changed labels, as with a user's data set class or a packed set.
         """
         first = self.measures[0]
         for name, measure in product(SETS, [first] if self.labels else self.measures):
             then = self.score(step, name, measure)
             now = results[name].means.get(measure.name, math.nan) if name in results else math.nan
-            is_new = math.isnan(then) and measure != first  # since an earlier version
+            is_new = math.isnan(then) and measure != first  # an older version lacked this metric
             tolerance = 1e-3 if measure == first else NOTICEABLE
             if not is_new and not np.isclose(then, now, rtol=tolerance, atol=0, equal_nan=True):
                 return False
@@ -251,8 +257,10 @@ class Progress:
         self.baseline = {"name": name, **self.followed(results)}
 
     def followed(self, results: dict[str, Result]) -> Scores:
-        """The scores that are followed, the standard errors of their changes since step 0, and the
-        share of the samples that have "failed", if any have.
+        """Returns the tracked metrics of each set in `results`.
+
+        Also includes the standard error of each metric's change since step 0 ("KEY error") and,
+        if any sample failed, the fraction of failed samples ("failed").
         """
         scores: Scores = {}
         for name, result in results.items():
@@ -270,20 +278,24 @@ class Progress:
         return sorted(step for step in self.scores if isinstance(step, int))
 
     def score(self, step: float, name: str, measure: Measure | None = None) -> float:
-        """A measure, or the first one, on a set; NaN where it is unknown."""
+        """Returns `measure` (default: the first) at `step` on the set `name`; NaN if unknown."""
         key = (measure or self.measures[0]).name
         return self.scores.get(step, {}).get(name, {}).get(key, math.nan)
 
     def lost(self, step: float, name: str = "reference") -> float:
-        """By which share it is worse than before the first step; NaN where that is unknown."""
+        """Returns the first metric's relative regression from step 0 to `step`; NaN if unknown."""
         return self.measures[0].loss(self.score(0, name), self.score(step, name))
 
     def forgets(self, step: float) -> bool:
-        """Whether these weights are better on own samples, and worse than allowed elsewhere."""
+        """Whether `step` gains on the validation set but loses over `allowed` on the reference."""
         return self.lost(step, "own") < 0 and self.lost(step) > self.allowed
 
     def find_best(self, with_blends: bool = True) -> float | None:
-        """The step that is best on own samples, and on the reference as good as allowed."""
+        """Returns the step with the best validation score, or None if no step is eligible.
+
+        A step is not eligible if it regresses by more than `allowed` on the reference data, has
+        failed samples, or its weights no longer exist.
+        """
         best = None
         for step in self.scores if with_blends else self.steps:
             score = self.score(step, "own")
@@ -296,14 +308,14 @@ class Progress:
         return best
 
     def is_better(self, step: float, other: float) -> bool:
-        """Whether a step is better on own samples, by the first measure in which the two differ."""
+        """Whether `step` beats `other` on the validation set, by the first metric that differs."""
         score = lambda step, measure: self.score(step, "own", measure)
         changes = [m.loss(score(other, m), score(step, m)) for m in self.measures]
         return next((change < 0 for change in changes if change < 0 or change > 0), False)
 
     @property
     def ended(self) -> bool:
-        """Whether `patience` validations in a row have brought nothing better."""
+        """Whether to stop early: `patience` consecutive validations have shown no improvement."""
         return bool(self.patience) and self.waited >= self.patience
 
     def _count_waited(self) -> int:
@@ -325,7 +337,7 @@ class Progress:
 
 
 def advice(steps: int | None = None) -> str:
-    """For a run in which nothing has improved. steps: its length, if that is known."""
+    """Returns advice for a run that did not improve. steps: the run's length, if known."""
     if steps is not None and steps < _FEW_STEPS:
         too_few = "1 step is" if steps == 1 else f"{steps} steps are"
         return f"{too_few} too few to expect a gain"
@@ -347,8 +359,9 @@ def read_progress(path: Path) -> dict:
 
 
 def is_out_of_patience(path: Path, patience: int | None, step: int) -> bool:
-    """Whether, by its progress.json, a run at this step has had so many validations in a row
-    without better weights.
+    """Returns whether a run at `step` has had `patience` validations in a row without improvement.
+
+    path: the run's progress.json.
     """
     stored = read_progress(path)
     if not stored:
@@ -359,27 +372,28 @@ def is_out_of_patience(path: Path, patience: int | None, step: int) -> bool:
         return False
     if "waited" in stored:
         return stored["waited"] >= patience
-    since_best = sum(scored > (stored["best"] or 0) for scored in steps)  # up to 6f41629
+    # Files written up to commit 6f41629 have no "waited"
+    since_best = sum(scored > (stored["best"] or 0) for scored in steps)
     return stored.get("ended", False) and since_best >= patience
 
 
 def has_no_gain(path: Path) -> bool:
-    """Whether, by its progress.json, a run has ended with the verdict NOTHING IMPROVED."""
+    """Returns whether the progress.json at `path` has the verdict NOTHING IMPROVED."""
     return read_progress(path).get("verdict", "").startswith("NOTHING IMPROVED")
 
 
 def today(row: dict) -> dict:
-    """Scores with today's name of the second set, "kept" in 9c32a4c."""
+    """Returns `row` with the legacy key "kept" (from commit 9c32a4c) renamed to "reference"."""
     return {"reference" if key == "kept" else key: value for key, value in row.items()}
 
 
 def label(step: float) -> str:
-    """What the weights with these scores are called."""
+    """Returns the display name of a step or a blend, such as "step 100" or "40% of the way"."""
     return f"step {step}" if isinstance(step, int) else f"{step:.0%} of the way"
 
 
 def change_error(before: dict, now: dict, measure: str, sources: dict | None = None) -> float:
-    """Standard error of the mean change of a score, over the samples that have it both times."""
+    """Standard error of the mean change in `measure`, over samples in both `before` and `now`."""
     score = lambda samples, name: samples[name].get(measure, math.nan)
     changes = {name: score(now, name) - score(before, name) for name in before if name in now}
     finite = [name for name, change in changes.items() if math.isfinite(change)]
@@ -387,13 +401,16 @@ def change_error(before: dict, now: dict, measure: str, sources: dict | None = N
 
 
 def standard_error(values: Iterable[tuple[str, float]]) -> float:
-    """Of the mean of values, given with their sources. Those of one source count as one."""
+    """Returns the standard error of the mean of (source, value) pairs.
+
+    Values from the same source are averaged first and count as one.
+    """
     means = list(_means_by_key(values).values())
     return float(np.std(means, ddof=1) / len(means) ** 0.5) if len(means) > 1 else math.nan
 
 
 def aligned(rows: list[list[str]]) -> list[str]:
-    """Lines of a text table, whose first column is on the left."""
+    """Formats `rows` as table lines: the first column left-aligned, the others right-aligned."""
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     lines = []
     for first, *cells in rows:
@@ -407,7 +424,7 @@ def aligned(rows: list[list[str]]) -> list[str]:
 
 
 def _table(it: Progress) -> list[list[str]]:
-    """Rows of cells, the head first: before, best, last, and the method without training."""
+    """Returns the table's rows, header first. Columns: before, best, last and the baseline."""
     last = it.steps[-1]
     columns: dict[str, float] = {"before": 0} if 0 in it.scores else {}
     if it.best is not None:
@@ -431,7 +448,7 @@ def _table(it: Progress) -> list[list[str]]:
 
 
 def _legend(it: Progress) -> str:
-    """What the terms in the table mean."""
+    """Returns a legend that explains the terms in the table."""
     parts = ["own samples: your validation set"]
     if it.count["reference"]:
         parts.append("reference: data like the initial weights' training data (val.keep)")
@@ -441,7 +458,7 @@ def _legend(it: Progress) -> str:
 
 
 def _verdict(it: Progress) -> str:
-    """What the table says, in a few sentences; nothing without a score after the start."""
+    """Summarizes the table in a few sentences. Returns "" if no step after 0 was scored."""
     if it.best is None or it.steps == [0]:
         return ""
     own = f"{it.measures[0].title} of own samples"
@@ -467,8 +484,9 @@ def _verdict(it: Progress) -> str:
 
 
 def _doubts(it: Progress, with_own: bool = True) -> str:
-    """What speaks against the best weights: scores that fell, a rival, too few samples.
-    with_own: also by the scores of own samples.
+    """Returns caveats about the best weights: worse metrics, a better baseline, too few samples.
+
+    with_own: also check the metrics on the validation set, not only those on the reference data.
     """
     text = ""
     worse = []

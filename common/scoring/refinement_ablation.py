@@ -1,8 +1,8 @@
-"""A fine-tuning's final evaluation, which also decides whether OpenCV's refinement still helps.
+"""The final evaluation of a fine-tuning run. It also decides whether to keep OpenCV's refinement.
 
-Validation scores the network alone, and maybe with cheaper settings than infer.py's. Such a run
-ends by scoring the initial and the best weights on a few held-out samples, both as infer.py will
-run the result.
+Validation scores the network without refinement, and may use cheaper settings than infer.py. In
+that case the run ends by scoring the initial and the best weights on a few held-out samples, both
+with the settings that infer.py will use for the trained model.
 """
 
 import math
@@ -18,35 +18,35 @@ WAYS = ("alone", "refined")
 
 
 class Refinement(NamedTuple):
-    """What a trainer gives its `Validation`."""
+    """The callbacks and options for the final evaluation that a trainer passes to `Validation`."""
 
-    initial: Callable[[], Settings]  # those of the initial weights; called at step 0 only
-    # Of the model as it is, in both WAYS; the first is enough if the settings do not refine
+    initial: Callable[[], Settings]  # returns the initial weights' settings; called at step 0 only
+    # Scores the current model in both WAYS. The first suffices if the settings turn refinement off
     score: Callable[[Settings], Sequence[Result]]
-    deciding: Sequence[str] = ()  # measures that count beside the first one
-    describe: Callable[[Settings], str] = lambda _: ""  # in words, apart from the refinement
-    validated: Settings = {}  # what the validation uses in place of the result's settings
-    baseline: Callable[[], Result] | None = None  # on the samples of `score`
-    limit: str = ""  # in words, why `score` may have fewer samples than the validation
-    unscored: Callable[[Settings], str] = lambda _: ""  # as `describe`, what only infer.py applies
+    deciding: Sequence[str] = ()  # metrics that, with the first one, decide whether to refine
+    describe: Callable[[Settings], str] = lambda _: ""  # formats the settings, except refinement
+    validated: Settings = {}  # overrides of the inference settings during validation
+    baseline: Callable[[], Result] | None = None  # scores the baseline on the samples of `score`
+    limit: str = ""  # text that explains why `score` may use fewer samples than the validation
+    unscored: Callable[[Settings], str] = lambda _: ""  # formats settings that only infer.py uses
 
 
 @dataclass
 class Comparison:
-    """The scores in both WAYS. progress.json keeps them."""
+    """The final evaluation's scores, without and with refinement. Stored in progress.json."""
 
-    step: float  # of the best weights
+    step: float  # the step of the best weights
     samples: int
     before: dict[str, _Means]
     best: dict[str, _Means]
     refine: bool = True
     baseline: _Means = field(default_factory=dict)
-    has_same_settings: bool = False  # up to 0.12, `before` had those of the initial weights
-    settings: str = ""  # of both, from `Refinement.describe`
-    independent: int = 0  # see `Result`; 0: all samples
+    has_same_settings: bool = False  # False up to 0.12: `before` used the initial weights' settings
+    settings: str = ""  # the settings of `before` and `best`, from `Refinement.describe`
+    independent: int = 0  # see `Result.independent`; 0: all samples are independent
 
     def describe(self, measures: Sequence[Measure]) -> str:
-        """For log.txt: the scores before and after training, in both WAYS."""
+        """For log.txt: the scores before and after training, without and with refinement."""
         parts = []
         for way, best in self.best.items():
             for it in (it for it in measures if it.name in best):
@@ -56,8 +56,10 @@ class Comparison:
         return ", ".join(parts)
 
     def choose(self, measures: Sequence[Measure], deciding: Sequence[str] = ()) -> None:
-        """Keep the refinement unless it is worse, by the summed relative changes of the first
-        measure and the `deciding` ones. The others break a tie.
+        """Sets `refine`: keeps the refinement unless it makes the best weights' scores worse.
+
+        The criterion is the sum of the relative changes in `measures[0]` and the `deciding`
+        metrics. The other metrics break ties.
         """
         changes = {it.name: _loss(it, self.best["refined"], self.best["alone"]) for it in measures}
         changes = {name: value for name, value in changes.items() if math.isfinite(value)}
@@ -66,7 +68,7 @@ class Comparison:
 
 
 def means_of(results: Sequence[Result], measures: Sequence[Measure]) -> dict[str, Any]:
-    """`before` or `best` of a `Comparison`, from what `Refinement.score` returns."""
+    """Converts the results of `Refinement.score` to the `before` or `best` of a `Comparison`."""
     return dict(zip(WAYS, [it.followed(measures) for it in results], strict=False))
 
 
@@ -89,7 +91,7 @@ def _table(found: Comparison, measures: Sequence[Measure]) -> list[list[str]]:
 
 
 def _verdict(found: Comparison, measures: Sequence[Measure], steps: int | None = None) -> str:
-    """What infer.py gave before, against what it gives now. steps: that the run has made."""
+    """Summarizes infer.py's scores before and after training. steps: the run's length."""
     first, *others = measures
     before = found.before.get("refined", found.before["alone"])
     now = found.best["refined" if found.refine else "alone"]

@@ -1,4 +1,4 @@
-"""The table of metrics that a run ends with and that eval.py leads with, and a run's verdict."""
+"""The metric table printed at the end of a run and first by eval.py, and a run's verdict."""
 
 import math
 import sys
@@ -14,7 +14,7 @@ _Means = Mapping[str, float]
 
 
 def metric_table(caption: str, measures: Sequence[Measure], methods: Mapping[str, _Means]) -> str:
-    """A row for each metric that is defined, and a column for each method."""
+    """Formats a table with a row for each defined metric and a column for each method."""
     rows = [["", *methods]]
     for measure in measures:
         cells = [_cell(measure, _get(means, measure)) for means in methods.values()]
@@ -24,7 +24,10 @@ def metric_table(caption: str, measures: Sequence[Measure], methods: Mapping[str
 
 
 def about_failures(method: str, causes: Mapping[str, str], count: int, noun: str) -> list[str]:
-    """A warning for each cause of failed predictions. causes: by sample, of `count` in all."""
+    """Returns one warning for each distinct cause of failed predictions.
+
+    causes: {sample: cause} for the failed samples. count: the total number of samples.
+    """
     lines = []
     for cause in dict.fromkeys(causes.values()):
         names = [str(name) for name in causes if causes[name] == cause]
@@ -37,7 +40,7 @@ def about_failures(method: str, causes: Mapping[str, str], count: int, noun: str
 
 class _Row(NamedTuple):
     measure: Measure
-    before: float  # NaN where it is unknown, like the others
+    before: float  # NaN if unknown; the same holds for `after` and `baseline`
     after: float
     baseline: float
 
@@ -47,7 +50,7 @@ class _Row(NamedTuple):
 
     @property
     def change(self) -> str:
-        """With its sign, in per cent; decibels are a ratio already. "" where it is undefined."""
+        """The signed change in per cent, or in dB (already a ratio); "" if it is undefined."""
         difference = self.after - self.before
         if not math.isfinite(difference):
             return ""
@@ -57,7 +60,7 @@ class _Row(NamedTuple):
 
     @property
     def noticeable(self) -> str:
-        """The smallest change that counts."""
+        """The smallest change that counts as a gain or a regression, as text."""
         if self.measure.unit == "dB":
             return f"{NOTICEABLE * abs(self.before):.2f} dB"
         return f"{NOTICEABLE:.0%}"
@@ -69,13 +72,18 @@ class _Row(NamedTuple):
 
 @dataclass
 class Report:
-    """What training gained. Before and after share their samples and settings: those of the final
-    evaluation if there is one, else those of the validation.
+    """The end-of-run report, which compares the scores before and after training.
 
-    noun: what a sample is called. initial, validated, final: in words, the settings of the initial
-    weights, of the validation, and of the result. refines: the result, unless the final evaluation
-    has decided otherwise. limit: see `Refinement`. source: what several samples may share, in the
-    singular and plural. unscored: settings that no score depends on, as they were and are.
+    Both use the same samples and settings: those of the final evaluation if there is one,
+    otherwise those of the validation.
+
+    noun: the word for a sample in messages.
+    initial, validated, final: descriptions of the settings of the initial weights, the validation
+        and the trained model.
+    refines: whether the trained model uses refinement, unless the final evaluation turned it off.
+    limit: see `Refinement.limit`.
+    source: the singular and plural word for a source that several samples may share.
+    unscored: descriptions of the settings that affect no score, before and after training.
     """
 
     progress: Progress
@@ -111,7 +119,7 @@ class Report:
         self.reference = [_row(it, f"{prefix} {it.title}", columns) for it in progress.measures]
 
     def lines(self) -> list[str]:
-        """The table, what to know about it, and the verdict."""
+        """Returns the report's lines: the table, notes on it, and the verdict."""
         notes = [self._changed_settings(), self._limited(), self._few_samples(), self.verdict()]
         return [*self.table(), "", *filter(None, notes)]
 
@@ -134,7 +142,7 @@ class Report:
         return [self._caption(), *aligned([["", *columns], *cells])]
 
     def _counted(self, noun: str) -> str:
-        """The number of samples, and of their sources if those are fewer."""
+        """Formats the number of samples, and the number of sources if that is smaller."""
         if self.independent == self.count:
             return plural(self.count, noun)
         return f"{plural(self.count, noun)} from {plural(self.independent, *self.source)}"
@@ -183,7 +191,7 @@ class Report:
         return f"WARNING: the results are based on only {samples}; use at least {enough}"
 
     def verdict(self) -> str:
-        """What the table says; nothing without a score after the start."""
+        """Summarizes the table in words. Returns "" if no step after 0 was scored."""
         progress = self.progress
         if progress.best is None or progress.steps == [0]:
             return ""

@@ -1,5 +1,6 @@
-"""Data sets: the layouts that several trainers read, a user's own class, and checks of both.
-It may import every other subfolder, and none of them imports it.
+"""Data sets: layouts shared by several trainers, user-defined classes, and checks for both.
+
+This subpackage may import any other subpackage, but none of them imports it.
 """
 
 from pathlib import Path

@@ -8,20 +8,20 @@ from torch.utils.data import get_worker_info
 
 from ..files.disk import tell_once
 
-_NUMBERS = (np.ndarray, np.generic, int, float)  # what `stack` makes a tensor of
+_NUMBERS = (np.ndarray, np.generic, int, float)  # the types that `stack` converts to tensors
 
 
 class Loose(np.ndarray):
-    """A user's array whose shape may differ between samples. If it does, the batch has a list."""
+    """A user's array whose shape may vary between samples. Unequal shapes collate into a list."""
 
 
 def to_device(batch: dict, device: torch.device) -> dict:
-    """The tensors of a batch on the device; the copy goes on beside the host's work."""
+    """Returns the batch with its tensors on `device`. The copies are non-blocking."""
     return with_tensors(batch, lambda tensor: tensor.to(device, non_blocking=True))
 
 
 def with_tensors(batch: dict, change: Callable[[torch.Tensor], torch.Tensor]) -> dict:
-    """A batch with its tensors changed, also those in lists."""
+    """Returns a copy of the batch with `change` applied to each tensor, including lists of them."""
     changed = dict(batch)
     for name, value in batch.items():
         if isinstance(value, torch.Tensor):
@@ -32,8 +32,11 @@ def with_tensors(batch: dict, change: Callable[[torch.Tensor], torch.Tensor]) ->
 
 
 def stack(samples: list[dict]) -> dict:
-    """Collate: arrays and numbers become tensors, uint8 too; tensors and all else become lists;
-    "bad" is joined. A key that only some samples have is filled in, see `with_blanks`.
+    """Collates samples into a batch.
+
+    Arrays (including uint8) and numbers are stacked into tensors. Tensors and all other values
+    are collected in lists, and the "bad" lists are concatenated. Keys that only some samples have
+    are filled in; see `with_blanks`.
     """
     blanks = _blanks_of(samples)
     samples = [with_blanks(sample, blanks) for sample in samples]
@@ -49,22 +52,24 @@ def stack(samples: list[dict]) -> dict:
 
 
 def with_blanks(sample: dict, blanks: dict) -> dict:
-    """A sample with these values for the keys that it lacks, and `has_KEY` for each of the keys."""
+    """Returns `sample` with missing keys filled from `blanks`, and a `has_KEY` flag per blank."""
     flags = {f"has_{key}": np.bool_(key in sample) for key in blanks}
     added = {key: value for key, value in (flags | blanks).items() if key not in sample}
     return {**sample, **added}
 
 
 def blank_warning(key: str, source: object, is_array: bool) -> str:
-    """The line about a key that `with_blanks` fills in."""
+    """Returns the warning about a key that `with_blanks` fills in."""
     filled = f"it is filled with {'0' if is_array else 'None'}"
     remedy = f"use the batch's 'has_{key}' to mask it in a loss"
     return f"WARNING: '{key}' of {source} is missing in some training samples: {filled}; {remedy}"
 
 
 def _blanks_of(samples: list[dict]) -> dict:
-    """Zeros or None for the keys that only some samples have. A run fills in those that it saw when
-    it opened its data, so these are rare keys, or those of a subclass.
+    """Returns fill values (zeros or None) for the keys that only some samples have.
+
+    A run already fills in the keys that it saw when it opened its data, so this handles only rare
+    keys and keys added by a subclass.
     """
     blanks = {}
     for key in dict.fromkeys(key for sample in samples for key in sample):
@@ -87,8 +92,10 @@ def _stack_arrays(key: str, values: list) -> torch.Tensor | np.ndarray | list[to
 
 
 def for_the_trainer(array: np.ndarray) -> torch.Tensor | np.ndarray:
-    """An array as a tensor. A worker puts it into shared memory right here: if its queue did, and
-    /dev/shm were full, the batch would be dropped. Without room the array goes through the pipe.
+    """Converts an array to a tensor, which in a data worker is moved to shared memory right away.
+
+    If the worker's queue did that move and /dev/shm were full, the batch would be dropped. If there
+    is no room here, the array itself is returned and is sent through the pipe.
     """
     tensor = torch.from_numpy(array)
     if get_worker_info() is None:

@@ -1,4 +1,4 @@
-"""The two files that `tools/data.py check` writes: its image, and the list of --exclude."""
+"""The two output files of `tools/data.py check`: the --out image and the --exclude list."""
 
 from argparse import Namespace
 from collections.abc import Iterator
@@ -10,8 +10,10 @@ from ..files.outputs import Item, Outputs, check_file
 
 @contextmanager
 def writing(args: Namespace) -> Iterator[None]:
-    """Refuse --out and --exclude if another file is in the way, and record what the block writes.
-    The image needs a record only inside the data set: elsewhere it may replace any file.
+    """Raises if --out or --exclude would overwrite another file; records what the block writes.
+
+    The image is recorded only if it is inside the data set. Elsewhere it may replace any file
+    except a checkpoint.
     """
     image = Path(args.out)
     files = []
@@ -32,8 +34,9 @@ def writing(args: Namespace) -> Iterator[None]:
 
 
 def list_output(path: Path, command: str, root: str, overwrite: bool) -> tuple[Outputs, Item]:
-    """A list of scenes to exclude. Users edit such lists, so only a recorded or empty one is
-    replaced.
+    """Returns the `Outputs` and `Item` for writing a list of excluded scenes to `path`.
+
+    Users edit such lists, so an existing one is replaced only if it is a recorded output or empty.
     """
 
     def unrecorded() -> list[str]:

@@ -1,4 +1,4 @@
-"""Sequences of CO3D: its lists of cameras, and CATEGORY/SEQUENCE/{images,depths,masks}."""
+"""Reader for CO3D: its camera annotations and CATEGORY/SEQUENCE/{images,depths,masks}."""
 
 import gzip
 import io
@@ -19,16 +19,18 @@ from ..runtime import watch
 from ..runtime.bars import progress_bar
 from .rgbd import Frame, Reader, line_of
 
-_FRAMES = "frame_annotations.jgz"  # in the folder of a category: its cameras
-SET_LIST = "set_lists/set_lists_fewview_dev.json"  # in the folder of a category: its splits
-QUALITY = 0.5  # viewpoint quality above which the published lists take a sequence
+_FRAMES = "frame_annotations.jgz"  # the cameras, in each category's folder
+SET_LIST = "set_lists/set_lists_fewview_dev.json"  # the splits, in each category's folder
+QUALITY = 0.5  # the published lists include sequences whose viewpoint quality is above this
 BROKEN = "broken CO3D annotations, download them again"
 
 
 class CO3D(Reader):
-    """Objects that a camera circles. The cameras are in the published lists
-    CATEGORY_{train,test}.jgz, else in CATEGORY/. Sequences with a lost one are left out, as in the
-    evaluation protocol. curated: without the lists, select as they do, see `curated_frames`.
+    """CO3D sequences, in each of which the camera circles an object.
+
+    Cameras are read from the published lists CATEGORY_{train,test}.jgz or, without those, from
+    CATEGORY/. Sequences with a diverged camera pose are skipped, as in the evaluation protocol.
+    curated: without the published lists, apply their selection rule; see `curated_frames`.
     """
 
     def __init__(self, root: str | Path, split: str = "train", curated: bool = False):
@@ -55,7 +57,7 @@ class CO3D(Reader):
         return self._lines(files), [self.root, *watched]
 
     def _lines(self, files: list[Path]) -> Iterator[str]:
-        """A category at a time: the whole list has nearly 2 GB."""
+        """Yields the index lines one category at a time, because the whole list is nearly 2 GB."""
         bar = progress_bar(files, f"{self.root}: cameras", unit="file", delay=1)
         for done, file in enumerate(bar):
             watch.note(f"listing {self.root}: {done} of {len(files)} categories")
@@ -75,7 +77,7 @@ class CO3D(Reader):
         image = read_image(self.inputs(item, number)[0], oriented=False)
         if len(camera) == 2:  # world to camera and intrinsics, in OpenCV's axes and pixels
             pose, intrinsics = np.linalg.inv([*camera[0][:3], [0, 0, 0, 1]]), np.array(camera[1])
-            intrinsics[:2, 2] -= 0.5  # PyTorch3D counts from the corner of the first pixel
+            intrinsics[:2, 2] -= 0.5  # PyTorch3D's origin is the corner of the first pixel
         else:
             R, T, focal, principal, _ = camera
             pose, intrinsics = co3d_camera(R, T, focal, principal, image.shape[1::-1])
@@ -85,7 +87,7 @@ class CO3D(Reader):
         image, intrinsics, pose = self.view(item, number)
         _, *camera = self.usable(item)[number]
         depth = co3d_depth(read_depth(self.inputs(item, number)[1]))
-        if len(camera) > 2:  # PyTorch3D's camera, which ends with a factor for the depth
+        if len(camera) > 2:  # a PyTorch3D camera, whose last entry is the depth scale
             depth *= camera[-1]
         return Frame(image, depth, intrinsics, pose)
 
@@ -93,8 +95,10 @@ class CO3D(Reader):
 def co3d_camera(
     R: list, T: list, focal: list, principal: list, size: tuple[int, ...]
 ) -> tuple[np.ndarray, np.ndarray]:
-    """(pose, intrinsics) of a PyTorch3D camera: row vectors, x to the left, y up, and coordinates
-    in which the shorter side of the image goes from -1 to 1.
+    """Converts a PyTorch3D camera to (camera-to-world pose, intrinsics) in OpenCV's convention.
+
+    PyTorch3D uses row vectors, x to the left, y up, and coordinates in which the shorter side of
+    the image spans -1 to 1. size: the image's (width, height).
     """
     world_to_camera = np.eye(4)
     world_to_camera[:3, :3] = (np.asarray(R) * [-1, -1, 1]).T
@@ -106,7 +110,7 @@ def co3d_camera(
 
 
 def co3d_depth(pixels: np.ndarray) -> np.ndarray:
-    """Depth (H, W) float32 of the 16 bits of each pixel, which are a float16 number."""
+    """Reinterprets each 16-bit pixel as a float16 and returns the depth (H, W) as float32."""
     depth = pixels.astype("<u2").view("<f2").astype(np.float32)
     return np.where(np.isfinite(depth), depth, np.float32(0))
 
@@ -115,16 +119,19 @@ def read_jgz(path: Path) -> Any:
     """The content of a file of annotations, which is gzipped JSON."""
     with storage.blame(path, BROKEN):
         packed = storage.read_bytes(path)
-        limit = 200 * len(packed) + 2**20  # real ones grow about tenfold
+        limit = 200 * len(packed) + 2**20  # real files decompress to about ten times their size
         return json.loads(gzip.GzipFile(fileobj=io.BytesIO(packed)).read(limit))
 
 
 def co3d_lines(annotations: Path, split: str = "train", curated: bool = False) -> list[str]:
-    """The sequences of an annotation file, see `line_of`, their frames being as of `co3d_frame`."""
+    """Returns an index line (see `line_of`) for each sequence in an annotation file.
+
+    Each frame in a line is a tuple from `co3d_frame`.
+    """
     lines = []
     sequences = read_jgz(annotations)
     with storage.blame(annotations, BROKEN):
-        if isinstance(sequences, list):  # as downloaded
+        if isinstance(sequences, list):  # the raw download, not a published list
             if curated:
                 sequences = curated_frames(sequences, annotations.parent, split)
             sequences = co3d_sequences(sequences, annotations.parent / SET_LIST, split)
@@ -137,7 +144,7 @@ def co3d_lines(annotations: Path, split: str = "train", curated: bool = False) -
 
 
 def curated_frames(annotations: list[dict], category: Path, split: str) -> list[dict]:
-    """The frames that SET_LIST names, in its order, of sequences with good cameras."""
+    """Returns the frames in SET_LIST, in its order, from sequences with quality above QUALITY."""
     good = set()
     for sequence in read_jgz(category / "sequence_annotations.jgz"):
         if (sequence["viewpoint_quality_score"] or 0) > QUALITY:
@@ -148,7 +155,10 @@ def curated_frames(annotations: list[dict], category: Path, split: str) -> list[
 
 
 def co3d_sequences(annotations: list[dict], splits: Path, split: str) -> dict[str, list[dict]]:
-    """{sequence: frames} of a frame_annotations.jgz; all of them where there are no `splits`."""
+    """Groups the frames of a frame_annotations.jgz into {sequence: frames}.
+
+    Keeps only the sequences of `split`, or all of them if the file `splits` does not exist.
+    """
     wanted = None
     if storage.is_file(splits):
         wanted = {sequence for sequence, *_ in storage.read_json(splits)[split]}
@@ -159,7 +169,7 @@ def co3d_sequences(annotations: list[dict], splits: Path, split: str) -> dict[st
             continue
         view = frame["viewpoint"] | {"filepath": frame["image"]["path"]}
         form = view.get("intrinsics_format", "ndc_norm_image_bounds")
-        if form == "ndc_norm_image_bounds":  # of version 1: each side goes from -1 to 1
+        if form == "ndc_norm_image_bounds":  # CO3D version 1: both sides span -1 to 1
             sides = np.array(frame["image"]["size"][::-1])
             for key in ("focal_length", "principal_point"):
                 view[key] = view[key] * sides / sides.min()

@@ -1,4 +1,4 @@
-"""Photographs, out of which stereo's and lbm's collages cut their surfaces."""
+"""Photographs used as surface textures in the collages of stereo and lbm."""
 
 from pathlib import Path
 
@@ -8,12 +8,12 @@ from numpy.random import Generator
 from ..files.images import read_image
 from ..files.photographs import list_photographs
 
-MARGIN = 0.1  # of a photograph's width and height, where no place is chosen
-REACH = 24  # pixels around a place whose detail counts
+MARGIN = 0.1  # border in which no position is sampled, as a fraction of the width and height
+REACH = 24  # radius in pixels of the patch in which detail is measured
 
 
 def read_photos(folders: list[Path]) -> list[list[np.ndarray]]:
-    """The pictures of each folder, (H, W, 3) uint8. ValueError names a folder without any."""
+    """Returns each folder's images, (H, W, 3) uint8. Raises ValueError if a folder has none."""
     photos = []
     for folder in folders:
         paths = list_photographs(folder)
@@ -24,7 +24,7 @@ def read_photos(folders: list[Path]) -> list[list[np.ndarray]]:
 
 
 def detailed_place(rng: Generator, photos: list[np.ndarray]) -> tuple[np.ndarray, np.ndarray]:
-    """A photograph and a place (x, y) in it, the richest in detail of three."""
+    """Returns the most textured of three random (photograph, position (x, y)) candidates."""
     places = []
     for _ in range(3):
         photo = photos[rng.integers(len(photos))]

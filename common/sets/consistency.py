@@ -1,10 +1,10 @@
-"""Do images, depth and cameras fit together, and if not, how else can the same files be read?
+"""Checks that images, depth and cameras are consistent, and diagnoses the fault if they are not.
 
-Points that two images have in common show how the camera moved, and depth, camera matrix and poses
-must move them to the same places. Without poses, there must be one pose that explains them all.
-Edges of depth must lie on edges of the image, surfaces be flat, and the camera look at the middle
-of its images. Each of these gives an error, and the reading of the files under which the errors
-fall clearly names what is wrong.
+Feature matches between two images show how the camera moved. Reprojecting the points with depth,
+intrinsics and poses must reproduce the matches; without poses, a single fitted pose must explain
+them all. Also, depth edges must lie on image edges, surfaces must be flat, and the principal point
+must be near the image centre. Each test yields an error. A "reading" is another interpretation of
+the files, such as mirrored depth. The reading that clearly lowers the errors identifies the fault.
 """
 
 from collections.abc import Callable, Sequence
@@ -17,32 +17,33 @@ import numpy as np
 from ..runtime.words import plural
 from . import verdict
 
-SIDE = 320  # pixels, the longer side of the images in which points are found
-EDGES = 160  # pixels, the width at which edges and planes are looked at
-POINTS = 1000  # of an image
-PAIRS = 12  # of images that are compared
-GAPS = (1, 2, 4, 8, 16)  # frames from one image of a pair to the other
-NEAR = 0.08  # of the width: how far the points of a pair should have moved. Errors of poses grow,
-FAR = 0.25  # but without poses only large moves show what is wrong with depth and camera
-LEAST = 25  # points that two images must have in common
-MOST = 200  # and that are used
-_REACH = 0.025  # of the width: how far from a point of a lidar its depth is taken to hold
-CELLS = 40  # across the width; one point of each is kept, so that things count by their area
-WIDE = 0.3  # of the width: points closer together may all lie on one thing that moves
-CHANCE = 0.0003  # of the width: how exact their places are at best
-FLOOR = 0.4  # pixels: smaller errors are no reason for another reading
-AGREES = 0.03  # of the width: so near to its place a point must be moved
-ENOUGH = 100  # points with depth that it takes to name a reading
-ON_EDGES = 0.62  # a mean rank up to this is chance; right depth has 0.65 to 0.85
-SURE = 0.7  # the share of points that must agree for their reading to be named
-CLEAR = 0.1  # by how much the logarithms of errors must fall in another reading
-CLEAR_UNIT = 1.0  # and for another unit of depth, which hardly shows where a camera moves little
-POSED = 0.2  # how much errors with given poses count, as these vary more
-SIMPLE = 0.05  # by how much more than in a reading that stands farther up in a table
-NOISE = 0.15  # the least by which falls vary
-OFF = 0.1  # how much the logarithms of lengths may differ in right data
-HALF = np.array([[0, 0, 0.5], [0, 0, 0.5], [0, 0, 0]])  # of a pixel
-UNITS = (0.001, 0.01, 0.1, 1, 10, 100, 256, 1000, 4000, 5000, 10000)  # a metre, that people use
+SIDE = 320  # longer side, in pixels, of the images in which keypoints are detected
+EDGES = 160  # image width, in pixels, at which edges and planes are analysed
+POINTS = 1000  # maximum number of keypoints per image
+PAIRS = 12  # number of image pairs to compare
+GAPS = (1, 2, 4, 8, 16)  # frame offsets to try between the two images of a pair
+# Target displacement of a pair's matches, as a fraction of the width
+NEAR = 0.08  # with poses: small, because pose errors grow with the motion
+FAR = 0.25  # without poses: only large motion reveals faults in depth and intrinsics
+LEAST = 25  # minimum number of matches in a pair
+MOST = 200  # maximum number of matches used per pair
+_REACH = 0.025  # radius filled with a lidar point's depth, as a fraction of the width
+CELLS = 40  # grid cells across the width; keeping one match per cell weights objects by area
+WIDE = 0.3  # matches that span less than this fraction of the width may all be on one moving object
+CHANCE = 0.0003  # best possible keypoint accuracy, as a fraction of the width
+FLOOR = 0.4  # errors below this many pixels are no evidence for another reading
+AGREES = 0.03  # largest reprojection error of an inlier, as a fraction of the width
+ENOUGH = 100  # minimum number of matches with depth needed to report a reading
+ON_EDGES = 0.62  # a mean edge rank up to this is chance level; correct depth has 0.65 to 0.85
+SURE = 0.7  # inlier fraction that a reading needs in order to be reported
+CLEAR = 0.1  # minimum drop in log error for another reading to be accepted
+CLEAR_UNIT = 1.0  # the same for another depth unit, which is hard to detect with little motion
+POSED = 0.2  # weight of the errors under the given poses, which are noisier than the others
+SIMPLE = 0.05  # margin by which a reading must beat one that is listed before it
+NOISE = 0.15  # minimum standard deviation assumed for the drops in log error
+OFF = 0.1  # tolerated log ratio between the scales of depth and poses in correct data
+HALF = np.array([[0, 0, 0.5], [0, 0, 0.5], [0, 0, 0]])  # half-pixel shift of the principal point
+UNITS = (0.001, 0.01, 0.1, 1, 10, 100, 256, 1000, 4000, 5000, 10000)  # common units per metre
 DISTANCES = "the maps contain distances from the camera, not depth along z"
 RESIZED = "depth was resized with interpolation, which puts points between surfaces at their edges"
 FADED = "depth drops near its holes, as if resized with interpolation: use nearest neighbour"
@@ -50,22 +51,22 @@ WIDEST = 170  # degrees: no pinhole camera has a larger field of view
 
 
 class View(NamedTuple):
-    """A frame, at most SIDE pixels large."""
+    """A frame, downscaled so that its longer side is at most SIDE pixels."""
 
     image: np.ndarray  # (H, W, 3) uint8 RGB
     depth: np.ndarray  # (H, W) metres, 0: unknown
-    intrinsics: np.ndarray  # (3, 3) pixels, whose centres are at whole numbers
+    intrinsics: np.ndarray  # (3, 3) in pixels, with pixel centres at integer coordinates
     pose: np.ndarray  # (4, 4) camera to world, OpenCV's axes
-    ranks: np.ndarray  # (h, EDGES) how strongly the image changes there, from 0 to 1
-    bend: float = 0.0  # see `lens`
-    is_scattered: bool = False  # depth was measured at single points, as by a lidar
+    ranks: np.ndarray  # (h, EDGES) percentile rank of the image gradient's magnitude, 0 to 1
+    bend: float = 0.0  # radial distortion, see `lens`
+    is_scattered: bool = False  # whether the depth is sparse, such as lidar points
 
 
-Frames = Callable[[int], View]  # the frame of a number
+Frames = Callable[[int], View]  # maps a frame index to its view
 
 
 class Match(NamedTuple):
-    """Points that two images have in common."""
+    """Matched keypoints between the frames with the indices `a` and `b`."""
 
     a: int
     b: int
@@ -74,18 +75,18 @@ class Match(NamedTuple):
 
 
 class Reading(NamedTuple):
-    """Another way to understand files, and what is wrong with them if it is the right one."""
+    """An alternative interpretation of the files, and the fault to report if it fits better."""
 
-    fault: str  # {size}: how many times as large as these the camera's images are
-    frames: Callable = lambda frames, count: frames  # makes Frames of these and their number
+    fault: str  # the message; {size} is replaced by the ratio from `other_size`
+    frames: Callable = lambda frames, count: frames  # (frames, frame count) -> reinterpreted frames
     options: dict = {}
-    errors: tuple[str, ...] = ()  # which of ERRORS it changes
+    errors: tuple[str, ...] = ()  # the keys of ERRORS that this reading affects
 
 
 def small(
     image: np.ndarray, depth: np.ndarray, K: np.ndarray, pose: np.ndarray, side: int = SIDE
 ) -> View:
-    """A view of a frame of any size, at most `side` pixels large."""
+    """Builds a `View` of a frame, downscaled so that its longer side is at most `side` pixels."""
     height, width = depth.shape
     scale = min(1, side / max(height, width))
     size = round(scale * width), round(scale * height)
@@ -95,7 +96,7 @@ def small(
     depth = cv2.resize(depth.astype(np.float32), size, interpolation=cv2.INTER_NEAREST)
     depth = np.where(np.isfinite(depth), depth, np.float32(0))
     measured = np.count_nonzero(depth)
-    depth = np.where(depth > 0, depth, cv2.dilate(depth, np.ones((5, 5))))  # scattered depth
+    depth = np.where(depth > 0, depth, cv2.dilate(depth, np.ones((5, 5))))  # densify sparse depth
     is_scattered = measured < 0.5 * np.count_nonzero(depth) and not in_patches
     tiny = cv2.resize(image, (EDGES, round(EDGES * height / width)), interpolation=cv2.INTER_AREA)
     tiny = cv2.GaussianBlur(tiny.astype(np.float32), (0, 0), 0.8)
@@ -105,8 +106,10 @@ def small(
 
 
 def filled(view: View, depth: np.ndarray) -> View:
-    """A view of `small` in which pixels without depth take that of a point nearby, if `depth`
-    (H, W), in its full size, has single points: few of those survive, and hardly any is matched.
+    """Fills the holes in `view` (from `small`) from nearby points of the full-size `depth` (H, W).
+
+    Applies only if `depth` consists of isolated points: few of them survive downscaling, and hardly
+    any coincide with a match.
     """
     if _is_in_patches(depth) or not (depth > 0).any():
         return view
@@ -123,7 +126,7 @@ def filled(view: View, depth: np.ndarray) -> View:
 
 def _is_in_patches(depth: np.ndarray) -> bool:
     known = (depth > 0).astype(np.uint8)
-    # In patches of 2 x 2 pixels: 18 % of KITTI's depth; 41 % of a camera's with a grid of holes
+    # Fraction of depth in full 2 x 2 patches: 18 % for KITTI, 41 % for a camera with gridded holes
     return bool(cv2.erode(known, np.ones((2, 2))).sum() > 0.3 * known.sum())
 
 
@@ -133,8 +136,10 @@ def _is_in_patches(depth: np.ndarray) -> bool:
 def find_matches(
     frames: Frames, count: int, far: float = NEAR, pairs: int = PAIRS, gaps: Sequence[int] = GAPS
 ) -> list[Match]:
-    """Pairs of frames, spread over all, that show enough of the same things, and in which these
-    have moved by the part `far` of the width if they can.
+    """Returns the matches of up to `pairs` frame pairs, spread evenly over the `count` frames.
+
+    Each pair uses the first of `gaps` at which the median displacement exceeds `far` times the
+    width, or else the last gap with enough matches.
     """
 
     @cache
@@ -157,19 +162,21 @@ def find_matches(
             if np.median(np.linalg.norm(best.p - best.q, axis=1)) > far * width:
                 break
         matches += [best] if best else []
-        least = abs(best.b - start) // 2 if best else 1  # the next pair will be much like it
+        least = abs(best.b - start) // 2 if best else 1  # the next pair will need a similar gap
     return matches
 
 
 def common_points(
     p: np.ndarray, p_features: np.ndarray, q: np.ndarray, q_features: np.ndarray, width: int
 ) -> tuple[np.ndarray, np.ndarray] | None:
-    """Places (n, 2) in two images of what both show, moving things included. None where that is
-    no evidence of how the camera moved.
+    """Matches the SIFT keypoints of two images and returns their positions (n, 2) in each.
+
+    Matches on moving objects are included. Returns None if the matches are no evidence of the
+    camera's motion.
     """
     if min(len(p), len(q)) < LEAST:
         return None
-    likeness = p_features @ q_features.T / 512**2  # the square of their lengths
+    likeness = p_features @ q_features.T / 512**2  # cosine similarity: SIFT's norm is 512
     second, first = np.partition(likeness, -2, 1)[:, -2:].T
     best = likeness.argmax(1)
     is_mutual = likeness.argmax(0)[best] == np.arange(len(best))
@@ -179,9 +186,9 @@ def common_points(
     p, q = p[first_in_cell], q[first_in_cell]
     if len(p) < LEAST:
         return None
-    is_right = (neighbours(p) & neighbours(q)).sum(1) >= 5  # wrong matches land among strangers
+    is_right = (neighbours(p) & neighbours(q)).sum(1) >= 5  # true matches keep their neighbours
     p, q = p[is_right], q[is_right]
-    is_still = np.linalg.norm(p - q, axis=1) < 0.005 * width  # or the camera carries it along
+    is_still = np.linalg.norm(p - q, axis=1) < 0.005 * width  # static, or moving with the camera
     still = p[is_still]
     p, q = p[~is_still], q[~is_still]
     if len(p) < LEAST or extent(p)[0] < WIDE * width:
@@ -193,19 +200,22 @@ def common_points(
 
 
 def neighbours(places: np.ndarray) -> np.ndarray:
-    """(n, n) bool: the nine of places (n, 2) that are nearest to each, itself included."""
+    """Returns a mask (n, n) of the 9 nearest neighbours of each point (n, 2), itself included."""
     distances = np.linalg.norm(places[:, None] - places, axis=-1)
     return distances <= np.partition(distances, 8, 1)[:, 8:9]
 
 
 def extent(places: np.ndarray) -> np.ndarray:
-    """The width and height over which most of places (n, 2) lie."""
+    """Returns the width and height between the 10 % and 90 % quantiles of positions (n, 2)."""
     low, high = np.quantile(places, (0.1, 0.9), axis=0)
     return high - low
 
 
 def lens(view: View) -> np.ndarray | None:
-    """OpenCV's coefficients of a lens that moves an image's corners outwards by the part `bend`."""
+    """Returns OpenCV distortion coefficients for `view.bend`, or None if that is 0.
+
+    The distortion moves the image corners outwards by the fraction `bend`.
+    """
     if not view.bend:
         return None
     corner = np.linalg.norm(np.divide(view.depth.shape[::-1], 2 * view.intrinsics.diagonal()[:2]))
@@ -213,20 +223,20 @@ def lens(view: View) -> np.ndarray | None:
 
 
 def rays(view: View, places: np.ndarray) -> np.ndarray:
-    """Points (n, 3) at depth 1 that a view shows at places (n, 2)."""
+    """Unprojects pixel positions (n, 2) to camera-space points (n, 3) at depth 1."""
     xy = cv2.undistortPoints(places[:, None].astype(float), view.intrinsics, lens(view))[:, 0]
     return np.column_stack([xy, np.ones(len(xy))])
 
 
 def project(view: View, points: np.ndarray) -> np.ndarray:
-    """Where a view shows points (n, 3) of its camera: (n, 2), NaN behind it."""
+    """Projects camera-space points (n, 3) to pixels (n, 2); NaN for points behind the camera."""
     still = np.zeros(3)
     xy = cv2.projectPoints(points, still, still, view.intrinsics, lens(view))[0][:, 0]
     return np.where(points[:, 2:] > 0, xy, np.nan)
 
 
 def points_of(view: View, match: Match) -> tuple[np.ndarray, np.ndarray]:
-    """Points (n, 3) in the first camera, and where the second image shows them."""
+    """Returns the matches that have depth: points (n, 3) in camera a, pixels (n, 2) in image b."""
     u, v = np.rint(match.p).astype(int).T
     depth = view.depth[v, u]
     known = depth > 0
@@ -234,17 +244,17 @@ def points_of(view: View, match: Match) -> tuple[np.ndarray, np.ndarray]:
 
 
 class Seen(NamedTuple):
-    """Points that the pairs of some matches have in common, all in one row."""
+    """The matched points of several frame pairs, concatenated."""
 
-    points: np.ndarray  # (n, 3) of the first camera
-    rays: np.ndarray  # (n, 3) on which the second one sees them, at depth 1
-    focal: np.ndarray  # (n, 2) its focal lengths, in widths
-    pair: np.ndarray  # (n,) the number of the match
-    pixel: np.ndarray  # (n,) the size of a pixel, in widths
+    points: np.ndarray  # (n, 3) in the first camera's coordinates
+    rays: np.ndarray  # (n, 3) viewing rays in the second camera, at depth 1
+    focal: np.ndarray  # (n, 2) the second camera's focal lengths, divided by the image width
+    pair: np.ndarray  # (n,) the index of the point's pair in `matches`
+    pixel: np.ndarray  # (n,) the size of a pixel, as a fraction of the image width
 
 
 def see(frames: Frames, matches: Sequence[Match]) -> Seen:
-    """The points of pairs that have enough."""
+    """Concatenates the matched points of all pairs that have enough points with depth."""
     parts = [(np.zeros((0, 3)), np.zeros((0, 3)), np.zeros((0, 2)), np.zeros(0, int), np.zeros(0))]
     for number, match in enumerate(matches):
         points, q = points_of(frames(match.a), match)
@@ -258,15 +268,16 @@ def see(frames: Frames, matches: Sequence[Match]) -> Seen:
 
 
 def moves(frames: Frames, matches: Sequence[Match]) -> np.ndarray:
-    """(N, 4, 4): from the axes of each pair's first camera to the second one's, by their poses."""
+    """Returns each pair's relative pose (N, 4, 4), from its first camera to its second."""
     poses = [(frames(match.a).pose, frames(match.b).pose) for match in matches]
     a, b = np.array(poses).reshape(-1, 2, 4, 4).swapaxes(0, 1)
     return np.linalg.inv(b) @ a
 
 
 def misses(seen: Seen, way: np.ndarray, floor: float = FLOOR) -> np.ndarray:
-    """How far from their places depth and `moves` bring points, (n,) logarithms of parts of the
-    width; at least `floor` pixels.
+    """Returns the log reprojection errors (n,) under the relative poses `way` (see `moves`).
+
+    The errors are fractions of the image width, clamped to at least `floor` pixels.
     """
     there = np.einsum("nij,nj->ni", way[seen.pair, :3, :3], seen.points)
     there += way[seen.pair, :3, 3]
@@ -276,7 +287,7 @@ def misses(seen: Seen, way: np.ndarray, floor: float = FLOOR) -> np.ndarray:
 
 
 def misses_at_best(frames: Frames, match: Match) -> np.ndarray:
-    """The same for the points of a pair, by the one pose that explains them best."""
+    """Like `misses`, but for one pair and with the pose that fits its matches best (PnP)."""
     b = frames(match.b)
     points, q = points_of(frames(match.a), match)
     if len(q) < LEAST / 2:
@@ -293,14 +304,16 @@ def misses_at_best(frames: Frames, match: Match) -> np.ndarray:
             error = np.log(np.nan_to_num(error, nan=1).clip(CHANCE, 1))
             near = error <= np.median(error) + np.log(2)
             turn, shift = cv2.solvePnPRefineLM(points[near], q[near], *camera, turn, shift)
-    except cv2.error:  # no pose explains them
+    except cv2.error:  # no pose fits the matches
         return np.zeros(len(q))
     return error.clip(min=np.log(FLOOR / b.depth.shape[1]))
 
 
 def agreeing(frames: Frames, matches: Sequence[Match], posed: bool) -> tuple[float, int]:
-    """The share of points that are moved to their places, NaN if too few have depth, and their
-    number. posed: by the given poses; else by the best ones, within a third of the tolerance.
+    """Returns the inlier fraction and the number of matched points with depth.
+
+    The fraction is NaN if there are too few such points. posed: reproject with the given poses;
+    otherwise use fitted poses and a third of the tolerance.
     """
     agreed, points = 0, 0
     for match in matches:
@@ -314,14 +327,14 @@ def agreeing(frames: Frames, matches: Sequence[Match], posed: bool) -> tuple[flo
         else:
             agrees = misses_at_best(frames, match) < np.log(max(AGREES / 3, 2 / width))
             if agrees.any() and extent(places[agrees])[0] < WIDE * width:
-                agrees[:] = False  # the pose may be that of a thing that moves
+                agrees[:] = False  # the fitted pose may belong to a moving object
         agreed += int(agrees.sum())
         points += len(places)
     return agreed / points if points >= verdict.POINTS else np.nan, points
 
 
 def seen_from(a: View, b: View) -> np.ndarray:
-    """(H, W, 3): what `b` shows where the points of `a` lie in it; black where nothing is known."""
+    """Warps the image of `b` into the view of `a`, using a's depth: (H, W, 3), black if unknown."""
     v, u = np.nonzero(a.depth)
     points = rays(a, np.column_stack([u, v])) * a.depth[v, u, None]
     move = np.linalg.inv(b.pose) @ a.pose
@@ -335,7 +348,10 @@ def seen_from(a: View, b: View) -> np.ndarray:
 
 
 def depth_edges(view: View) -> np.ndarray:
-    """(h, EDGES) float32: 1 where depth jumps. On a slope, however steep, 1 / depth is linear."""
+    """Returns a map (h, EDGES) float32 that is 1 at depth discontinuities.
+
+    Slanted planes are excluded, however steep, because 1 / depth is linear on them.
+    """
     size = view.ranks.shape[::-1]
     depth = view.depth
     if depth.shape[1] > EDGES:
@@ -348,10 +364,12 @@ def depth_edges(view: View) -> np.ndarray:
 
 
 def edge_ranks(view: View, least: int = 40) -> np.ndarray:
-    """(41, 41): the mean rank at edges of depth, if depth is moved by -20 to 20 pixels down and
-    right. NaN where depth is scattered or has no more than `least` pixels of edges.
+    """Returns the mean image gradient rank at the depth edges, for each shift of the depth map.
+
+    The result is (41, 41), for shifts of -20 to 20 pixels down and right. It is NaN if the depth is
+    sparse, has at most `least` edge pixels, or has edges on 20 % or more of its pixels.
     """
-    edges = depth_edges(view)[2:-2, 2:-2]  # many images have a frame
+    edges = depth_edges(view)[2:-2, 2:-2]  # many images have a border
     is_dense = not view.is_scattered and (view.depth > 0).mean() >= 0.3
     if not is_dense or not least < edges.sum() < 0.2 * edges.size:
         return np.full((41, 41), np.nan)
@@ -360,8 +378,10 @@ def edge_ranks(view: View, least: int = 40) -> np.ndarray:
 
 
 def edge_errors(views: Sequence[View]) -> np.ndarray:
-    """How little each image changes at the edges of its depth. One or two images count for less:
-    at the full weight, 9 of 91 correct photographs were refused when checked alone.
+    """Returns an error per view, which is high if the image has weak gradients at the depth edges.
+
+    One or two views get a lower weight: at the full weight, 9 of 91 correct photographs were
+    rejected when checked alone.
     """
     weight = 6 if len(views) > 2 else 2.5
     ranks = np.array([edge_ranks(view)[19:22, 19:22].max() for view in views])
@@ -369,7 +389,10 @@ def edge_errors(views: Sequence[View]) -> np.ndarray:
 
 
 def in_rows(depth: np.ndarray, *steps: int) -> np.ndarray:
-    """(1 + len(steps), n): the depths of all places that are in a row, so many pixels apart."""
+    """Returns the depths (1 + len(steps), n) of all groups of valid pixels in one row or column.
+
+    steps: the distances in pixels between consecutive members of a group.
+    """
     offsets = np.cumsum([0, *steps])
     found = []
     for rows in (depth, depth.T):
@@ -380,8 +403,10 @@ def in_rows(depth: np.ndarray, *steps: int) -> np.ndarray:
 
 
 def bumps(views: Sequence[View]) -> np.ndarray:
-    """How far the flattest surfaces, and the flattest that slope, are from planes, on which
-    1 / depth is linear in the place; as logarithms, NaN where there are none.
+    """Returns two log planarity errors: for the flattest surfaces, and the flattest slanted ones.
+
+    On a plane, 1 / depth is linear in the pixel position. An error is NaN if there is no such
+    surface.
     """
     step = max(1, round(views[0].depth.shape[1] / EDGES))
     found = [in_rows(view.depth[::step, ::step], EDGES // 8, EDGES // 8) for view in views]
@@ -389,17 +414,20 @@ def bumps(views: Sequence[View]) -> np.ndarray:
     bump = np.abs(middle / one + middle / other - 2)
     parts = bump, bump[np.abs(np.log(one / other)) > 0.1]
     flattest = np.array([np.quantile(it, 0.1) if len(it) > 1000 else np.nan for it in parts])
-    return np.log(np.where(flattest < 0.15, flattest.clip(max=0.05) + 0.001, np.nan))  # else edges
+    # Values of 0.15 or more come from depth edges, not from surfaces
+    return np.log(np.where(flattest < 0.15, flattest.clip(max=0.05) + 0.001, np.nan))
 
 
 def is_resized(depths: Sequence[np.ndarray]) -> bool:
-    """Whether maps (H, W) were made larger with interpolation: the middle of most edges has a depth
-    between those of both sides. Not of laser scans, which look like it.
+    """Returns whether the depth maps (H, W) were upsampled with interpolation.
+
+    In such maps, the middle of most edges has a depth between those of the two sides. Do not use
+    this on laser scans, which look the same.
     """
     shares = []
     for depth in depths:
         before, one, middle, other, after = 1 / in_rows(depth, 8, 4, 4, 8)
-        # On a plane, such as the ground near the horizon, 1 / depth goes on with the same slope
+        # On a plane, such as the ground near the horizon, 1 / depth keeps the same slope
         levels_off = np.maximum(abs(one - before), abs(after - other)) < 0.7 * abs(other - one)
         edge = levels_off & (np.abs(np.log(other / one)) > 0.3)
         between = np.abs(np.log(middle / one)[edge] / np.log(other / one)[edge] - 0.5)
@@ -409,9 +437,11 @@ def is_resized(depths: Sequence[np.ndarray]) -> bool:
 
 
 def fades_into_holes(depths: Sequence[np.ndarray]) -> bool:
-    """Whether maps (H, W) were interpolated together with the zeros of their holes: the pixel
-    beside a hole is then often much nearer than the next one. Shrinking by an even factor averages
-    four pixels, of which sparse depth has one or two: so some are exactly half as far.
+    """Returns whether the depth maps (H, W) were interpolated with the zeros in their holes.
+
+    The pixel beside a hole is then often much nearer than the next one. Downscaling by an even
+    factor averages four pixels, of which only one or two are valid in sparse depth, so some pixels
+    get exactly half of their neighbour's depth.
     """
     faded = []
     for depth in depths:
@@ -425,7 +455,7 @@ def fades_into_holes(depths: Sequence[np.ndarray]) -> bool:
 
 
 def field_of_view(focal: float, length: float = 1.0) -> float:
-    """In degrees, across an image side of this length."""
+    """Returns the field of view in degrees across an image side of `length`."""
     return float(np.degrees(2 * np.arctan2(length / 2, abs(focal))))
 
 
@@ -433,12 +463,15 @@ def field_of_view(focal: float, length: float = 1.0) -> float:
 
 
 def each(change: Callable[[View], dict]) -> Callable[[Frames, int], Frames]:
-    """A reading that changes parts of every frame by itself."""
+    """Returns a `Reading.frames` function that updates each view's fields with `change(view)`."""
     return lambda frames, count: cache(lambda n: frames(n)._replace(**change(frames(n))))
 
 
 def others(part: str, what: str, errors: tuple[str, ...] = ()) -> list[Reading]:
-    """Readings that take a part of each frame from another one."""
+    """Returns readings that take the field `part` of each view from another frame.
+
+    They cover offsets of up to 3 frames, reversed order and alphabetical order.
+    """
 
     def read(order: Callable[[np.ndarray], np.ndarray]) -> Callable[[Frames, int], Frames]:
         def other(frames: Frames, count: int) -> Frames:
@@ -465,7 +498,7 @@ def others(part: str, what: str, errors: tuple[str, ...] = ()) -> list[Reading]:
 
 
 def as_depth(view: View) -> dict:
-    """Depth of distances from the camera."""
+    """Converts a view's map from ray distances to depth along z."""
     places = np.indices(view.depth.shape)[::-1].reshape(2, -1).T
     lengths = np.linalg.norm(rays(view, places), axis=1)
     return {"depth": view.depth / lengths.reshape(view.depth.shape)}
@@ -478,7 +511,10 @@ def inverse(depth: np.ndarray) -> np.ndarray:
 
 
 def warped(x: float = 1, y: float = 1, right: float = 0, down: float = 0) -> Callable:
-    """A reading with depth that is larger by factors, its middle moved by parts of the width."""
+    """Returns a `Reading.frames` function that scales and shifts the depth maps in the image plane.
+
+    x, y: scale factors about the centre. right, down: shifts, as fractions of the width.
+    """
 
     def change(view: View) -> dict:
         height, width = view.depth.shape
@@ -490,7 +526,7 @@ def warped(x: float = 1, y: float = 1, right: float = 0, down: float = 0) -> Cal
 
 
 def beside(frames: Frames, count: int) -> Frames:
-    """Depth moved to where its edges lie on those of the images."""
+    """Returns the frames with their depth maps shifted so that depth and image edges align."""
     some = np.linspace(0, count - 1, min(count, 8)).astype(int).tolist()
     ranks = np.ma.masked_invalid([edge_ranks(frames(n)) for n in some]).mean(0).filled(0)
     if not ranks.max() > ranks[20, 20] + 0.05:
@@ -500,7 +536,7 @@ def beside(frames: Frames, count: int) -> Frames:
 
 
 def camera(*order: int) -> Callable:
-    """A reading that takes fx, fy, cx, cy from these places among them."""
+    """Returns a `Reading.frames` function that permutes (fx, fy, cx, cy) by `order`."""
 
     def change(view: View) -> dict:
         fx, fy, cx, cy = view.intrinsics[[0, 1, 0, 1], [0, 1, 2, 2]][list(order)]
@@ -510,7 +546,7 @@ def camera(*order: int) -> Callable:
 
 
 def zoomed(by: float) -> Callable:
-    """A reading with a focal length that is so many times shorter."""
+    """Returns a `Reading.frames` function that divides the focal lengths by `by`."""
     return each(lambda view: {"intrinsics": view.intrinsics / [[by, 1, 1], [1, by, 1], [1, 1, 1]]})
 
 
@@ -521,8 +557,10 @@ def normalised(view: View) -> np.ndarray:
 
 
 def other_size(K: np.ndarray) -> float | None:
-    """How many times as large as these the images are that a camera is for, by its middle: that of
-    K (3, 3), normalised, is off by one factor in both directions. None where it is not.
+    """Returns the ratio of the image size that K was calibrated for to the actual image size.
+
+    K (3, 3) is normalized. The ratio is inferred from the principal point, which must be off centre
+    by the same factor in x and y. Returns None otherwise.
     """
     x, y = 2 * K[0, 2], 2 * K[1, 2]
     if min(x, y) <= 0 or abs(np.log(x / y)) > 0.1 or abs(np.log(x * y) / 2) < 0.1:
@@ -536,7 +574,7 @@ def resized(view: View) -> dict:
 
 
 def centred(view: View) -> dict:
-    if np.abs(normalised(view)[:2, 2] - 0.5).max() < 0.05:  # as many cameras have it
+    if np.abs(normalised(view)[:2, 2] - 0.5).max() < 0.05:  # many cameras have a small offset
         return {}
     K = view.intrinsics.copy()
     K[:2, 2] = np.array(view.depth.shape[::-1]) / 2 - 0.5
@@ -551,7 +589,7 @@ SIZE = "the intrinsics are for images of about {size:.3g} times this size"
 CUT = "the principal point refers to the images before cropping"
 DEPTH = ("edges", "pairs")  # the cheaper one first
 CAMERA = ("pairs",)
-READINGS = [  # of depth and camera
+READINGS = [  # alternative interpretations of depth and intrinsics
     Reading(DISTANCES, each(as_depth), errors=("pairs", "planes")),
     Reading(
         "the maps contain disparities or inverse depth, not depth",
@@ -591,21 +629,21 @@ def pose_errors(frames: Frames, matches: Sequence[Match], floor: float = FLOOR) 
 
 
 def in_pairs(seen: Seen, way: np.ndarray, floor: float = FLOOR) -> np.ndarray:
-    """The same by other `moves`."""
+    """Like `pose_errors`, but for precomputed points `seen` and relative poses `way`."""
     counts = np.bincount(seen.pair, minlength=len(way))
     sums = np.bincount(seen.pair, misses(seen, way, floor), len(way))
     return sums / np.where(counts, counts, np.nan)
 
 
-# Logarithms of errors, each a function of frames, their matches, and the numbers of some frames
+# Functions (frames, matches, indices of sampled frames) -> log errors
 ERRORS: dict[str, Callable] = {
-    # How far depth moves the points of each pair, by the pose that explains them best
+    # Each pair's mean reprojection error under its best-fitting pose
     "pairs": lambda frames, matches, _: np.array(
         [misses_at_best(frames, match).mean() for match in matches]
     ),
     "edges": lambda frames, _, numbers: edge_errors([frames(n) for n in numbers]),
     "planes": lambda frames, _, numbers: bumps([frames(n) for n in numbers]),
-    # How far the camera looks beside the middle of its images
+    # The offset of the principal point from the image centre
     "middle": lambda frames, *_: np.log(
         np.abs(normalised(frames(0))[:2, 2] - 0.5).max(keepdims=True) + 0.02
     ),
@@ -613,7 +651,7 @@ ERRORS: dict[str, Callable] = {
 
 
 def gain(now: np.ndarray, then: np.ndarray) -> float:
-    """By how much errors fall on average, beyond what may be chance."""
+    """Returns the mean drop in error from `now` to `then`, shrunk towards 0 by the noise level."""
     falls = now - then
     falls = falls[np.isfinite(falls)]
     if not falls.size:
@@ -623,7 +661,7 @@ def gain(now: np.ndarray, then: np.ndarray) -> float:
 
 
 def nearer(frames: Frames, factor: float) -> Frames:
-    """Frames whose places are divided by a factor."""
+    """Returns the frames with their camera positions divided by `factor`."""
     scale = np.array([[1, 1, 1, 1 / factor]] * 3 + [[1, 1, 1, 1]])
     return each(lambda view: {"pose": view.pose * scale})(frames, 0)
 
@@ -631,8 +669,10 @@ def nearer(frames: Frames, factor: float) -> Frames:
 def fit_unit(
     frames: Frames, matches: Sequence[Match], seen: Seen
 ) -> tuple[Frames, np.ndarray, float]:
-    """Frames whose places are divided by the factor that depth needs beside them, their
-    `pose_errors`, and this factor, which is 1 unless another fits clearly better.
+    """Fits the scale factor that makes the depth consistent with the poses.
+
+    Returns the frames with their camera positions divided by the factor, their `pose_errors`, and
+    the factor. The returned factor is 1 unless another one fits clearly better.
     """
     way = moves(frames, matches)
     turned = np.einsum("nij,nj->ni", way[seen.pair, :3, :3], seen.points)
@@ -643,7 +683,7 @@ def fit_unit(
     now = in_pairs(seen, way)
     way[:, :3, 3] /= factor
     then = in_pairs(seen, way)
-    if abs(np.log(factor)) < OFF:  # a calibration that is a little off
+    if abs(np.log(factor)) < OFF:  # a small calibration error: correct it, but do not report it
         return nearer(frames, factor), then, 1.0
     if gain(now, then) > CLEAR_UNIT:
         return nearer(frames, factor), then, factor
@@ -651,8 +691,9 @@ def fit_unit(
 
 
 def gives_up(seen: Seen, way: np.ndarray, other: np.ndarray) -> bool:
-    """Whether `other` moves lose the points that agree with `way`. Then these are the background,
-    and what `other` explains is a thing that moves.
+    """Returns whether the relative poses `other` lose most of the inliers of the poses `way`.
+
+    If so, those inliers are the background, and `other` fits a moving object.
     """
     agreed = misses(seen, way) < np.log(AGREES)
     kept = agreed & (misses(seen, other) < np.log(AGREES))
@@ -662,27 +703,30 @@ def gives_up(seen: Seen, way: np.ndarray, other: np.ndarray) -> bool:
 def find_faults(
     frames: Frames, count: int, matches: Sequence[Match], poses: Sequence[Reading] = ()
 ) -> tuple[list[Reading], Frames, float]:
-    """The readings that fit clearly better, one on top of the other; the frames so read; and the
-    factor by which their depth was too small for the poses. poses: readings of these, the first of
-    them as they are.
+    """Searches for readings that fit the data clearly better.
+
+    Returns those readings (applied one after another), the corrected frames, and the factor by
+    which the depth was too small for the poses. poses: the readings of the poses to try, of which
+    the first leaves them unchanged; empty if there are no poses.
     """
-    if len(matches) > (0 if poses else 2):  # the best poses of one or two pairs suit many readings
+    if len(matches) > (0 if poses else 2):  # poses fitted to one or two pairs suit many readings
         found, better, factor = search(frames, count, matches, poses)
         share, points = agreeing(better, matches, bool(poses))
         is_sure = share >= SURE
-        if found and not poses:  # the tolerance is narrower: 62 % of a right real sequence agree
+        # Without poses the tolerance is tighter: a correct real sequence has only 62 % inliers
+        if found and not poses:
             before, _ = agreeing(frames, matches, posed=False)
             is_sure |= share >= max(verdict.BAD, before + CLEAR)
         if not found or (is_sure and points >= ENOUGH):
             return found, better, factor
-    # The points are too few, or some belong to things that move: only the maps are evidence
+    # Too few matches, or some are on moving objects: search again without the matches
     return search(frames, count, [], ())
 
 
 def search(
     frames: Frames, count: int, matches: Sequence[Match], poses: Sequence[Reading]
 ) -> tuple[list[Reading], Frames, float]:
-    """`find_faults`, however few points agree in the end."""
+    """Like `find_faults`, but does not require a minimum inlier fraction of the result."""
     numbers = [match.a for match in matches]
     numbers = numbers or np.linspace(0, count - 1, min(count, 8)).astype(int).tolist()
     fits = lambda errors: (errors > np.log(0.01)).sum() <= len(errors) / 2
@@ -692,7 +736,7 @@ def search(
     posed = in_pairs(seen, moves(frames, matches))
     for _ in range(3 if poses else 1):
         if found and fits(posed):
-            break  # what is left is small beside it
+            break  # any remaining error is small compared with the fault already found
         now = {name: errors(frames, matches, numbers) for name, errors in ERRORS.items()}
         best, most, settled = None, CLEAR, False
         for reading in [*poses, *READINGS]:
@@ -702,7 +746,7 @@ def search(
             try:
                 other = reading.frames(frames, count)
                 if poses:
-                    if reading.errors:  # else it changes the poses alone
+                    if reading.errors:  # otherwise the reading changes only the poses
                         new = see(other, matches)
                     other, errors, by = fit_unit(other, matches, new)
                     total = POSED * gain(posed, errors)
@@ -710,11 +754,11 @@ def search(
                         continue
                 for name in reading.errors:
                     if name == "middle" and matches and total <= 0:
-                        break  # the points do not confirm it: images may be cropped
+                        break  # the matches do not support this reading; images may be cropped
                     if total > -CLEAR / 4:  # the right reading makes no error clearly worse
                         total += gain(now[name], ERRORS[name](other, matches, numbers))
             except ValueError:
-                continue  # numbers that mean nothing in this reading
+                continue  # the values are invalid under this reading
             if total > most:
                 most = total + SIMPLE
                 best = (reading, other, new, errors, by) if reading.fault or by != 1 else None
@@ -729,6 +773,9 @@ def search(
 
 
 def usual_unit(units: float, off: float = 0.05) -> float:
-    """The number of units a metre that people use, if it is nearly this one; else this, rounded."""
+    """Snaps `units` (per metre) to the nearest of UNITS if within the log ratio `off`.
+
+    Otherwise rounds it to three significant digits.
+    """
     usual = min(UNITS, key=lambda usual: abs(np.log(usual / units)))
     return usual if abs(np.log(usual / units)) < off else float(f"{units:.3g}")

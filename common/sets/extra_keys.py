@@ -1,4 +1,4 @@
-"""Further keys, such as a user's labels, in a mixture in which only some data sets have them."""
+"""Fills in extra keys, such as a user's labels, that only some data sets in a mixture have."""
 
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
@@ -13,7 +13,7 @@ Read = Callable[..., dict[str, Any]]
 
 
 def keys_of(sets: Iterable[object]) -> set[str]:
-    """The extra keys of some data sets; whatever is no UserSet has none."""
+    """Returns the extra keys of all `sets`. Only a `UserSet` can have extra keys."""
     return {key for source in sets if isinstance(source, UserSet) for key in source.further}
 
 
@@ -24,11 +24,13 @@ def with_all_keys(
     warn: Callable[[str], None],
     lead: tuple[str, ...] = (),
 ) -> Read:
-    """`read`, whose samples all have the same keys. Where a sample lacks a further key, that is 0
-    (None if it is no array), and `has_KEY` is False.
+    """Wraps `read` so that all samples have the same keys.
 
-    sets: all of the mixture; whatever is no UserSet has no further keys. sizes_of(sample): its
-    named sizes, such as {"H": 84, "W": 112}. lead: those that all further keys have in front.
+    A missing extra key is filled with 0 (None if it is not an array), and `has_KEY` is False.
+
+    sets: all data sets in the mixture. Only a `UserSet` can have extra keys.
+    sizes_of(sample): returns the sample's named sizes, such as {"H": 84, "W": 112}.
+    lead: the names of the leading dimensions that all extra keys have.
     """
     sets = list(sets)
     classes = [source for source in sets if isinstance(source, UserSet)]

@@ -1,4 +1,4 @@
-"""Images with depth in plain folders, of which pi3 takes sequences and moge single frames.
+"""Images with depth in plain folders, read as sequences by pi3 and as single frames by moge.
 
 color/NAME.*, depth/NAME.*                 or NAME.rgb.* and NAME.depth.* in one folder
 intrinsics.txt or camera.json for all      or intrinsics/NAME.txt for each
@@ -24,14 +24,15 @@ from ..files.pairing import pair_with
 from ..files.photographs import MAP_NAME, has_aspect, list_photographs
 from .proof import is_counting, note_left_out
 
-# Names of the folders, the usual one first
+# Accepted folder names, with the standard one first
 COLOUR = ("color", "colour", "colors", "rgb", "rgbs", "images", "image", "imgs", "img", "frames")
 DEPTH = ("depth", "depths", "depth_maps", "depthmaps", "depth_images", "aligned_depth")
 
 
 def part_of(folder: Path, names: tuple[str, ...]) -> Path | None:
-    """The folder in a folder that has one of these names, in any case. ValueError where several
-    have, and none the usual one.
+    """Returns the subfolder of `folder` that has one of `names` (case-insensitive), or None.
+
+    `names[0]` is preferred. Raises ValueError if it is absent and several other names match.
     """
     if storage.is_dir(folder / names[0]):
         return folder / names[0]
@@ -63,9 +64,11 @@ def camera_of(
     image: Path | None = None,
     camera_name: str | None = None,
 ) -> Camera:
-    """The camera of a frame: its own, that of a file for all, or that of the folder. half_pixel: in
-    its file the first pixel's centre is at (0.5, 0.5), not (0, 0). image, camera_name: choose among
-    the cameras of a rig.
+    """Reads the camera of the frame `name`.
+
+    Uses the first file that exists: intrinsics/NAME.txt, `file`, camera.json, intrinsics.txt.
+    half_pixel: the file puts the first pixel's centre at (0.5, 0.5) instead of (0, 0).
+    image, camera_name: select one of the cameras of a rig.
     """
     own = folder / "intrinsics" / f"{name}.txt"
     places = [own, *([file] if file else []), folder / "camera.json", folder / "intrinsics.txt"]
@@ -81,8 +84,9 @@ def camera_of(
 def read_frame(
     image: Path, depth: Path | None, camera: Camera
 ) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """A photograph, its depth map as stored, and K (3, 3) for the photograph: see `read_view`.
-    Without a depth file the map is 0, unknown.
+    """Returns the undistorted image, the depth map in its stored size and units, and K (3, 3).
+
+    K refers to the image; see `read_view`. Without a depth file, the map is all 0 (unknown).
     """
     if depth is None:
         photo, K = read_view(image, camera, (2 * camera.K[1, 2], 2 * camera.K[0, 2]))
@@ -102,8 +106,10 @@ def read_frame(
 def without_skew(
     photo: np.ndarray, depth: np.ndarray, K: np.ndarray
 ) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """A photograph, its depth map of any size and K (3, 3), for the same camera without skew, which
-    the networks do not model. Rows move sideways, unless none would move by half a pixel.
+    """Resamples an image and its depth map (of any size) to a camera without skew.
+
+    The networks do not model skew. Returns (image, depth, K (3, 3)). Rows are shifted sideways,
+    unless every shift would be less than half a pixel.
     """
     upright = K.copy()
     upright[0, 1] = 0
@@ -118,9 +124,11 @@ def without_skew(
 def read_view(
     path: Path, camera: Camera, shape: tuple[int, ...] = ()
 ) -> tuple[np.ndarray, np.ndarray]:
-    """A photograph (H, W, 3) and K (3, 3) for its pixels, both without distortion. It may be larger
-    or smaller than those that the camera is for, and is turned by its EXIF tag only where nothing
-    else fits. shape: that of its depth map, for cameras without a size.
+    """Returns the undistorted image (H, W, 3) and its intrinsics K (3, 3).
+
+    The image may be larger or smaller than the camera's calibrated size. Its EXIF rotation is
+    applied only if that is needed to match the camera's aspect ratio.
+    shape: the shape of the depth map, used if the camera has no size.
     """
     size = camera.size or shape[1::-1]
     photo = read_image(path, oriented=False)
@@ -137,14 +145,14 @@ def read_view(
 
 
 def undistort(picture: np.ndarray, K: np.ndarray, distortion: np.ndarray) -> np.ndarray:
-    """An image or depth map (H, W, ...) without distortion. K (3, 3): for its pixels."""
+    """Undistorts an image or depth map (H, W, ...). K (3, 3) must match its resolution."""
     return _remap(picture, K, distortion, K) if distortion.any() else picture
 
 
 def _remap(
     picture: np.ndarray, K: np.ndarray, distortion: np.ndarray, new_K: np.ndarray
 ) -> np.ndarray:
-    """What a pinhole camera `new_K` sees of an image or depth map."""
+    """Resamples an image or depth map from (`K`, `distortion`) to the pinhole camera `new_K`."""
     size = picture.shape[1::-1]
     x, y = cv2.initUndistortRectifyMap(K, distortion, np.eye(3), new_K, size, cv2.CV_32FC1)
     if K[0, 1]:  # OpenCV ignores the skew of the first camera
@@ -165,6 +173,6 @@ def _remap(
 @partial(until_changed, files=lambda folder: [folder, *list_frames(folder)[:1]], size=4096)
 def has_cut_outs(folder: Path) -> bool:
     """Whether the first image of a folder has transparent parts. Kept for released programs."""
-    with suppress(OSError, ValueError):  # it is named when it is read
+    with suppress(OSError, ValueError):  # a bad file is reported later, when it is read
         return any(read_alpha(path) is not None for path in list_frames(folder)[:1])
     return False

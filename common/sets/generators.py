@@ -1,4 +1,4 @@
-"""Finds and reseeds the random generators that a user's data set keeps for itself.
+"""Finds and reseeds the private random generators of a user's data set.
 
 Forked workers would inherit such a generator in the same state, and all draw the same numbers.
 """
@@ -17,8 +17,8 @@ from typing import Any
 import numpy as np
 import torch
 
-_VISITED = 100_000  # objects, which take 0.2 to 0.8 s on one core of an AMD EPYC
-_MEMBERS = 1000  # of one container: a longer one holds data
+_VISITED = 100_000  # maximum objects to visit; takes 0.2 to 0.8 s on one core of an AMD EPYC
+_MEMBERS = 1000  # maximum members to visit per container; longer containers hold data
 
 
 def generator_states(module: ModuleType, datasets: Iterable[object]) -> dict[int, str]:
@@ -27,7 +27,7 @@ def generator_states(module: ModuleType, datasets: Iterable[object]) -> dict[int
 
 
 def reseed_generators(module: ModuleType, datasets: Iterable[object], worker_seed: int) -> None:
-    """Seed each of them from its own state and a worker's seed, so seeded ones stay repeatable."""
+    """Reseeds each generator from its state and `worker_seed`, so seeded ones stay reproducible."""
     for generator, state in list(_generators(module, datasets)):
         seed = int.from_bytes(hashlib.sha256(f"{worker_seed} {state}".encode()).digest()[:7], "big")
         if isinstance(generator, torch.Generator):
@@ -39,7 +39,7 @@ def reseed_generators(module: ModuleType, datasets: Iterable[object], worker_see
 
 
 def state_restorer(module: ModuleType) -> Callable[[], None]:
-    """A function that puts the generators of a module back into their present states."""
+    """Returns a function that restores the generators of `module` to their current states."""
     setters = []
     for generator, _ in _generators(module, ()):
         if isinstance(generator, torch.Generator):
@@ -69,7 +69,10 @@ def _generators(module: ModuleType, datasets: Iterable[object]) -> Iterator[tupl
 
 
 def _reachable(module: ModuleType, datasets: Iterable[object]) -> Iterator[object]:
-    """Without other modules, their classes and the global generators, which are seeded anyway."""
+    """Yields the objects that are reachable from `datasets` and the globals of `module`.
+
+    Skips other modules, their classes, and the global generators (which are seeded anyway).
+    """
     modules = [it for it in list(sys.modules.values()) if issubclass(type(it), ModuleType)]
     namespaces = [object.__getattribute__(it, "__dict__") for it in modules]
     shared = [random.seed.__self__, np.random.rand.__self__, torch.default_generator]  # type: ignore

@@ -1,4 +1,4 @@
-"""Which samples a converter holds out for validation, and what it says about them."""
+"""Chooses the samples that a converter holds out for validation, and reports the split."""
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
@@ -7,13 +7,15 @@ from pathlib import Path
 from ..files.outputs import some_of
 from ..runtime.words import plural
 
-TRAIN, VAL, BOTH = "train", "val", "both"  # the sides of a source; BOTH: its end is held out
+TRAIN, VAL, BOTH = "train", "val", "both"  # a source's split ("side"); BOTH: its end is held out
 _WORDS = {TRAIN: "training", VAL: "validation", BOTH: "both splits"}
 
 
 def first_held_out(names: Sequence[str], count: int) -> int:
-    """Where the validation samples begin: `count` of the samples FOLDER/NAME, or more, as whole
-    folders from the end; of a single folder its last samples. ValueError if none is left to train.
+    """Returns the index of the first validation sample in `names`, which are FOLDER/NAME.
+
+    Holds out the last `count` samples, rounded up to whole folders. Only the first folder can be
+    divided. Raises ValueError if no training sample would remain.
     """
     if count >= len(names):
         raise ValueError(f"--val {count} leaves nothing to train on: try --val {len(names) // 2}")
@@ -23,7 +25,10 @@ def first_held_out(names: Sequence[str], count: int) -> int:
 
 
 def last_recordings(total: int, val: int, unit: str) -> list[str]:
-    """The sides of videos or captures: the last `val` are held out, or the end of a single one."""
+    """Returns the split of each of `total` videos or captures: the last `val` are held out.
+
+    A single recording gets BOTH, which means that its end is held out.
+    """
     if total == 1:
         return [BOTH]
     if val >= total:
@@ -34,11 +39,12 @@ def last_recordings(total: int, val: int, unit: str) -> list[str]:
 def is_other_val(
     val: int, earlier: Collection[int], held: set[str], size: int, by_rule: Callable[[], set[str]]
 ) -> bool:
-    """Whether --val has changed, so that the known samples are split again.
+    """Returns whether --val has changed, in which case the existing samples are split again.
 
-    earlier: its recorded values. Without any, the split must prove the change. held: the known
-    samples that it holds out; by_rule(): those that `val` would; size: all that it holds out
-    of this command's source folder, also if they are gone.
+    earlier: the recorded values of --val. If there are none, a change is inferred from the split.
+    held: the existing samples that are currently held out.
+    size: the number of held-out samples from this command's source folder, including missing ones.
+    by_rule(): returns the existing samples that `val` would hold out.
     """
     if not val or earlier:
         return not val or val not in earlier
@@ -49,7 +55,7 @@ def is_other_val(
 
 
 def warn_of_moves(out: Path, moves: Mapping[tuple[str, str], list[str]]) -> None:
-    """moves: {(side before, side now): names}."""
+    """Warns about sources whose split has changed. moves: {(old split, new split): names}."""
     for (before, now), names in moves.items():
         change = f"moved from {_WORDS[before]} to {_WORDS[now]} to match --val"
         if before == now:
@@ -65,7 +71,7 @@ def warn_of_one_recording(recordings: list[str]) -> None:
 
 
 def report_split(out: Path, trained: int, held: int, val: int, unit: str) -> None:
-    """Print both counts of a converted set, in the unit of --val (singular)."""
+    """Prints the training and validation counts. unit: what --val counts, in the singular."""
     print(f"{out}: {plural(trained, unit)} for training, {held} held out")
     if val and held > 2 * val:
         reason = "only whole scenes are held out, starting from the last"
@@ -76,7 +82,7 @@ def report_split(out: Path, trained: int, held: int, val: int, unit: str) -> Non
 
 
 def report_recordings(out: Path, sides: Mapping[str, str], val: int, unit: str) -> None:
-    """`report_split` for {video or sequence: side}."""
+    """Calls `report_split` with the counts from `sides`: {video or sequence: split}."""
     trained = sum(side != VAL for side in sides.values())
     report_split(out, trained, sum(side != TRAIN for side in sides.values()), val, unit)
 
@@ -85,7 +91,7 @@ def report_recordings(out: Path, sides: Mapping[str, str], val: int, unit: str) 
 
 
 def split(names: list[str], count: int) -> tuple[list[str], list[str]]:
-    """(training, validation), see `first_held_out`."""
+    """Splits `names` into (training, validation); see `first_held_out`."""
     cut = first_held_out(names, count)
     if count and names[0].rpartition("/")[0] == names[cut].rpartition("/")[0]:
         print("WARNING: training and validation share a folder; metrics may be optimistic")

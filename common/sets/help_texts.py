@@ -1,4 +1,4 @@
-"""The parts of `tools/data.py convert --help` and `check --help` that several folders share."""
+"""Help texts for `tools/data.py convert` and `check` that several systems share."""
 
 import argparse
 

@@ -1,6 +1,7 @@
-"""Which original image each sample of a derived copy was made from: see `fingerprints.image_id`.
+"""Records the ID of the original image behind each sample of a derived copy of a data set.
 
-The IDs are an ordinary file of the copy, so they are packed with it.
+See `fingerprints.image_id`. The IDs are stored in an ordinary file inside the copy, so they are
+packed with it.
 """
 
 import json
@@ -17,15 +18,16 @@ IDS_FILE = ".image_ids.json"
 
 
 def load_ids(copy: Path) -> Callable[[str], ImageId | None]:
-    """A function that returns a sample's stored ID. Originals, and the copies of earlier versions,
-    have none.
+    """Returns a function that maps a sample's name to its stored ID, or to None.
+
+    Original data sets, and copies made by earlier versions, have no stored IDs.
     """
     numbers = _read(copy)
     return lambda name: divmod(numbers[name], 2**32) if name in numbers else None
 
 
 def save_ids(copy: Path, images: Iterable[tuple[str, Image | None]]) -> None:
-    """Store the IDs of these (sample, image). Other samples keep theirs."""
+    """Stores the IDs of the (sample, image) pairs in `images`. Other samples keep their IDs."""
     numbers = _read(copy)
     try:
         for name, image in images:
@@ -38,7 +40,7 @@ def save_ids(copy: Path, images: Iterable[tuple[str, Image | None]]) -> None:
 
 
 def _read(copy: Path) -> dict[str, int]:
-    """Each ID is stored as one number, which loads several times faster than a pair."""
+    """Returns {sample: ID}, each ID as one integer: that loads several times faster than a pair."""
     if not storage.is_file(copy / IDS_FILE):
         return {}
     try:
@@ -57,8 +59,10 @@ def follow_move(
     images: Iterable[tuple[str, Image | None]],
     stored_id: Callable[[str], ImageId | None],
 ) -> None:
-    """Accept an item's source under a new path, if the old one is gone and one of its (sample,
-    image) has the stored ID.
+    """Updates the recorded source path of `item` if the source has moved.
+
+    It counts as moved if the old path no longer exists and at least one (sample, image) pair in
+    `images` has the ID that is stored for that sample.
     """
     before = outputs.recorded_source(item)
     if not before or os.path.exists(before[0]):

@@ -1,4 +1,4 @@
-"""One item of a user's data set: its values as arrays of the shapes and types that we need."""
+"""Validates an item of a user's data set and converts its values to the required arrays."""
 
 from collections.abc import Collection, Sequence
 from contextlib import suppress
@@ -13,28 +13,30 @@ from ..data import Loose
 from ..runtime.words import a_type
 
 Shape = tuple[int | str, ...]  # a name, such as "H", is a size on which all keys must agree
-_PLAIN = (int, float, str, list)  # a list of these holds nothing to load
-_EXCERPT = 2**15  # values of an array
-_OVERSHOOT = 100  # by how much bicubic or Lanczos resizing may leave 0..255 at a sharp edge
+_PLAIN = (int, float, str, list)  # `Item.loaded` leaves lists of these types unchanged
+_EXCERPT = 2**15  # approximate number of values that `Item.excerpts` takes from a large array
+_OVERSHOOT = 100  # how far bicubic or Lanczos resizing may overshoot 0..255 at a sharp edge
 
 
 class Mistake(ValueError):
-    """The user's class gives something of the wrong form, rather than failing to read a file."""
+    """The user's class returned a malformed value (as opposed to failing to read a file)."""
 
 
 class Form(NamedTuple):
-    """What a further key holds."""
+    """The shape and dtype of an extra key's value."""
 
     shape: Shape
-    dtype: np.dtype | None  # None: it is no array of numbers
+    dtype: np.dtype | None  # None if the value is not a numeric array
 
 
 class Item:
-    """A dict of the user's. Its methods take keys one by one, and `further` takes the rest.
-    They return arrays of their own, so the user's are never changed.
+    """Wraps a dict returned by a user's data set.
 
-    source: its FILE.py:NAME. shared_keys: False in a run that version 0.10 began, to which
-    `valid_mask` and the like were ordinary extra keys.
+    The methods consume keys one at a time, and `further` returns the remaining (extra) keys. They
+    return copies, so the user's arrays are never modified.
+
+    source: the data set's FILE.py:NAME. shared_keys: False in a run started by version 0.10, which
+    treated `valid_mask` and similar keys as ordinary extra keys.
     """
 
     def __init__(
@@ -43,12 +45,12 @@ class Item:
         self.where = where
         self.source = source
         self.understood: set[str] = set()  # extra keys that the reader uses, too
-        self.required: Collection[str] = ()  # those that it has used in other items
+        self.required: Collection[str] = ()  # extra keys that the reader has used in other items
         self.added: set[str] = set()  # extra keys that the reader has added
-        self.warnings: list[str] = []  # they are reported for the items of `UserSet.probe`
+        self.warnings: list[str] = []  # reported for the items that `UserSet.probe` reads
         self._shared_keys = shared_keys
-        self.sizes: dict[str, int] = {}  # by name, from the first key that has it
-        self.forms: dict[str, Form] | None = None  # of the keys that `further` has found
+        self.sizes: dict[str, int] = {}  # named sizes such as "H", set by the first key with each
+        self.forms: dict[str, Form] | None = None  # the extra keys' forms, set by `further`
         self._values = {key: value for key, value in values.items() if value is not None}
         self._origins: dict[str, str] = {}  # the key that each size is from
         self._taken: set[str] = set()
@@ -59,7 +61,7 @@ class Item:
 
     @staticmethod
     def loaded(value: Any) -> Any:
-        """Tensors and lazy arrays as NumPy arrays, PIL images decoded; all else as it is."""
+        """Converts tensors and lazy arrays to NumPy, decodes PIL images, leaves the rest as is."""
         if isinstance(value, torch.Tensor):
             value = value.detach().cpu()
             return (value.float() if value.dtype == torch.bfloat16 else value).numpy()
@@ -74,17 +76,17 @@ class Item:
         return key in self._values
 
     def mistake(self, key: str, found: str, expected: str) -> Mistake:
-        """The error to raise. found: such as "is negative"."""
+        """Returns a `Mistake` to raise. found: describes the problem, such as "is negative"."""
         return Mistake(f"{self.where}: '{key}' {found}, expected {expected}")
 
     def value(self, key: str, default: Any = None) -> Any:
-        """A flag, a number or a text, if the item has it."""
+        """Consumes `key` and returns its flag, number or string, or `default` if it is missing."""
         self._taken.add(key)
         value = self._values.get(key, default)
         return value.item() if isinstance(value, np.ndarray) and value.size == 1 else value
 
     def array(self, key: str, shape: Shape, dtype: DTypeLike) -> np.ndarray:
-        """An array of this shape. It may have a further axis of length 1, first or last."""
+        """Returns `key` as an array of `shape`. Drops an extra first or last axis of length 1."""
         array = self._numbers(key, f"an array {self._describe(shape)}")
         if array.ndim == len(shape) + 1 and array.shape[-1] == 1:
             array = array[..., 0]
@@ -96,13 +98,15 @@ class Item:
         return np.array(array, dtype, order="C")
 
     def shared(self, key: str, shape: Shape = ()) -> np.ndarray | None:
-        """A mask or flag that several systems know by this key, as bool; None without one. It also
-        remains an extra key, and is only that if it has another form.
+        """Returns a mask or flag that several systems support, as bool; None if `key` is missing.
+
+        The key also stays an extra key. If its shape or type is wrong, it is only an extra key and
+        None is returned; but if it is in `required`, Mistake is raised.
         """
         if key not in self:
             return None
         if not self._shared_keys:
-            self.understood.add(key)  # so that the log can say that it is ignored
+            self.understood.add(key)  # so that the log can report the key as ignored
             return None
         array = None
         with suppress(Mistake):
@@ -118,7 +122,10 @@ class Item:
         return array
 
     def add(self, key: str, form: Form) -> bool:
-        """After `further`, declare an extra key of the reader's own. False: the user has one."""
+        """Declares an extra key that the reader adds. Call this after `further`.
+
+        Returns False if the user's item already has `key`.
+        """
         if key in self or self.forms is None:
             return False
         self.forms[key] = form
@@ -126,15 +133,17 @@ class Item:
         return True
 
     def excerpts(self, keys: Collection[str] | None = None) -> list[np.ndarray]:
-        """Evenly spaced values of the arrays with these keys, or of all, to compare items by."""
+        """Returns evenly spaced values from the arrays in `keys` (or all), for comparing items."""
         names = sorted(self._values if keys is None else self._values.keys() & keys)
         arrays = [_as_numbers(self._values[name]) for name in names]
-        # An odd step meets all channels of RGBA
+        # An odd stride samples all four RGBA channels
         return [it.flat[:: it.size // _EXCERPT | 1] for it in arrays if it is not None and it.size]
 
     def image(self, key: str, lead: Shape = (), channels: int | None = 3) -> np.ndarray:
-        """Images (*lead, H, W, C) uint8, of any numbers in 0..255; grey ones become RGB. channels:
-        3 drops alpha; 4 needs it; None takes RGB and RGBA as they are.
+        """Returns `key` as uint8 images (*lead, H, W, C). Greyscale images become RGB.
+
+        The input may have any numeric dtype, with values in 0..255.
+        channels: 3 drops alpha, 4 requires alpha, and None keeps RGB or RGBA as it is.
         """
         shape = (*lead, "H", "W", channels or 3)
         expected = f"{self._describe(shape)} in 0..255"
@@ -151,7 +160,7 @@ class Item:
         self._fit(key, array, shape)
         if array.dtype != np.uint8:
             low, high = float(array.min()), float(array.max())
-            is_unit = array.dtype.kind in "fb" and 0 < high <= 1.5  # resizing overshoots 1
+            is_unit = array.dtype.kind in "fb" and 0 < high <= 1.5  # 0..1, plus resizing overshoot
             is_inside = 0 <= low <= high <= 255
             if is_unit or not (is_inside or _overshoots(array, low, high)):
                 expected += ": undo any normalisation, then scale and clip to that range"
@@ -165,8 +174,10 @@ class Item:
     def further(
         self, reserved: Collection[str] = (), follow: Sequence[tuple[str, ...]] = ()
     ) -> tuple[dict[str, np.ndarray], dict[str, Any]]:
-        """The keys that have not been taken: the arrays whose shape begins with one of `follow`,
-        such as ("H", "W"), and all others. reserved: the keys that the batch has of its own.
+        """Returns the keys that have not been consumed, as two dicts.
+
+        The first has the arrays whose shape begins with an entry of `follow`, such as ("H", "W").
+        The second has all other values. reserved: the batch's own keys, which an item must not use.
         """
         following = {}
         others = {}
@@ -193,7 +204,7 @@ class Item:
     def _leading(
         self, key: str, array: np.ndarray, follow: Sequence[tuple[str, ...]]
     ) -> tuple[np.ndarray, tuple[str, ...]]:
-        """An array, and the one of `follow` that its shape begins with; () for none."""
+        """Returns the array and the entry of `follow` that its shape begins with, or () if none."""
         sizes = {names: tuple(self.sizes[name] for name in names) for names in follow}
         for names, lengths in sizes.items():
             if array.shape[: len(names)] == lengths:
@@ -222,7 +233,7 @@ class Item:
         return array
 
     def _fit(self, key: str, array: np.ndarray, shape: Shape) -> None:
-        """Note the named sizes of an array. Mistake if it is empty or has another shape."""
+        """Records an array's named sizes. Raises Mistake if it is empty or does not fit `shape`."""
         sizes = dict(self.sizes)
         fits = array.ndim == len(shape) and array.size > 0
         for size, length in zip(shape, array.shape, strict=False):
@@ -234,7 +245,7 @@ class Item:
         self._origins = dict.fromkeys(sizes, key) | self._origins
 
     def _describe(self, shape: Shape) -> str:
-        """Such as "(H, W) = (120, 160) as in 'image'"."""
+        """Formats `shape` for an error message, such as "(H, W) = (120, 160) as in 'image'"."""
         text = f"({', '.join(map(str, shape))})"
         known = [size for size in shape if isinstance(size, str) and size in self.sizes]
         if not known:
@@ -245,14 +256,17 @@ class Item:
 
 
 def _overshoots(image: np.ndarray, low: float, high: float) -> bool:
-    """Whether an image was in 0..255 before it was resized. A normalised one stays below 16."""
+    """Returns whether the values outside 0..255 look like overshoot from resizing.
+
+    A normalized image is ruled out by its maximum, which stays below 16.
+    """
     if not (low > -_OVERSHOOT and 16 < high < 255 + _OVERSHOOT):
         return False
     return bool(((image < -2) | (image > 257)).mean() < 0.1)
 
 
 def _in_colours(value: Any) -> Any:
-    """PIL images as RGB or RGBA, where their numbers mean something else, as with a palette."""
+    """Converts PIL images in other modes, such as palette images, to RGB or RGBA."""
     if isinstance(value, list) and value and isinstance(value[0], Image.Image):
         return [_in_colours(frame) for frame in value]
     if isinstance(value, Image.Image) and value.mode not in ("RGB", "RGBA", "I", "I;16", "F"):
@@ -261,7 +275,7 @@ def _in_colours(value: Any) -> Any:
 
 
 def _as_numbers(value: Any) -> np.ndarray | None:
-    """A number, or an array or a list of them, as an array; None for all else."""
+    """Converts a number, numeric array or list of them to an array. Returns None otherwise."""
     try:
         array = np.asarray(value)
     except (ValueError, TypeError):  # ragged

@@ -12,7 +12,10 @@ class Part(NamedTuple):
 
 
 def check_weights(weights: Mapping[str, Any]) -> list[float]:
-    """The weights, given by their options, as numbers. ValueError if none is above 0."""
+    """Converts {option: weight} to a list of floats.
+
+    Raises ValueError if a weight is not a finite, non-negative number, or if all weights are 0.
+    """
     numbers = []
     for option, value in weights.items():
         try:
@@ -29,8 +32,10 @@ def check_weights(weights: Mapping[str, Any]) -> list[float]:
 
 
 def weights_of(entries: Sequence[Any], by_size: Sequence[Any] = ()) -> list[float]:
-    """`check_weights` of a list like `data.datasets`. by_size: values that stand for a function of
-    the set's size; they count as 1 here, like a missing weight.
+    """Returns the checked weights (see `check_weights`) of a list like `data.datasets`.
+
+    by_size: special weight values that stand for a function of the set's size. They count as 1
+    here, as does a missing weight.
     """
     weights = {}
     for number, entry in enumerate(entries):
@@ -42,7 +47,10 @@ def weights_of(entries: Sequence[Any], by_size: Sequence[Any] = ()) -> list[floa
 
 
 def describe_shares(parts: Sequence[Part], replay: float) -> list[str]:
-    """A line for each of several sets. replay: the share that is taken from other data."""
+    """Returns a log line with each set's share of the samples; [] if there is only one set.
+
+    replay: the fraction of the samples that comes from the replay data.
+    """
     if len(parts) < 2:
         return []
     total = sum(part.weight for part in parts)

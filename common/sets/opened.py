@@ -9,8 +9,8 @@
     run.compare(model, sets.names())
     batches = data.Batches(sets.reader(log), ...)
 
-Generating scenes takes a while, so those are opened only after the run has been accepted: those to
-replay by `reader`, those to score by the validation.
+Generating scenes is slow, so generated sets are opened only after the run has passed its checks:
+the replay scenes by `reader`, and the reference scenes by the validation.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -40,19 +40,19 @@ class Scenes(NamedTuple):
 
     system: str  # with `options`, the arguments of `python -m synth`
     options: str
-    open_set: Open  # opens those scenes, or another data set
+    open_set: Open  # opens the generated scenes, or a data set that replaces them
 
 
 class Opened(NamedTuple):
-    """One data set. Its samples may be millions, so they are listed only on request."""
+    """An opened data set. It may have millions of samples, so they are listed only on request."""
 
-    option: str  # that names it, such as "data.datasets.0"
-    source: Any  # the folder's own object for it
-    names: Callable[[], Names]  # of its samples, the same on any machine
-    paths: Callable[[], Iterable[str]]  # equal for a sample that is in two sets
+    option: str  # the config option that specifies the set, such as "data.datasets.0"
+    source: Any  # the system-specific data set object
+    names: Callable[[], Names]  # returns sample names, which are the same on every machine
+    paths: Callable[[], Iterable[str]]  # returns sample paths, used to find overlap between sets
     role: Role = "train"
     files: SampleFiles | None = None  # None for a user's class
-    part: Part | None = None  # of a mixture of training sets
+    part: Part | None = None  # the set's entry in a mixture of training sets
 
     @property
     def user_set(self) -> UserSet | None:
@@ -60,13 +60,15 @@ class Opened(NamedTuple):
 
 
 def user_set_of(source: object) -> UserSet | None:
-    """The FILE.py:NAME that a source reads; None for files, and for a caller's own object."""
+    """Returns the `UserSet` (FILE.py:NAME) behind `source`; None for files or a caller's object."""
     return getattr(source, "user_set", None)
 
 
 class RunData:
-    """`train`, `replay`, `held_out` and `reference` have the folder's own types, and may mix
-    several data sets. `opened` lists all of those in one form.
+    """The training, replay, validation and reference data of a run.
+
+    `train`, `replay`, `held_out` and `reference` have system-specific types, and each may mix
+    several data sets. `opened` lists all the individual sets in a common form.
     """
 
     def __init__(self, cfg: Any) -> None:
@@ -76,7 +78,7 @@ class RunData:
         self.replay: Any = None
         self.held_out: Any = None
         self.reference: Any = None
-        self._repeats: list[RepeatCheck] = []  # of the classes that are trained on
+        self._repeats: list[RepeatCheck] = []  # for the user classes in the training data
         self._overlap: OverlapCheck | None = None
         self._held_out: list[overlap.HeldOut] = []
         self._say: Callable[[str], None] = print
@@ -90,8 +92,11 @@ class RunData:
         sizes_of: Callable[[dict[str, Any]], Mapping[str, int]] = lambda sample: {},
         lead: tuple[str, ...] = (),
     ) -> None:
-        """Add the training data. read: its samples, if nothing is replayed. sets_of: those that
-        it, or the replay, consists of. sizes_of, lead: see `with_all_keys`.
+        """Adds the training data.
+
+        read: reads a sample of `dataset`; used if there is no replay.
+        sets_of: lists the individual sets in `dataset` or in the replay data.
+        sizes_of, lead: see `with_all_keys`.
         """
         self.train = dataset
         self._read = read
@@ -115,7 +120,10 @@ class RunData:
         reference_scenes: tuple[str, str, Open],
         is_scored: bool = True,
     ) -> None:
-        """Add the validation data. sets_of: those that it, or the reference, consists of."""
+        """Adds the validation data.
+
+        sets_of: lists the individual sets in `held_out` or in the reference data.
+        """
         self.held_out = held_out
         self._scored_sets_of = sets_of
         self._reference_scenes = Scenes(*reference_scenes)
@@ -165,8 +173,9 @@ class RunData:
         return {it.option: it.names() for it in self.opened}
 
     def describe(self, log: Logger) -> None:
-        """Log the shares of a mixture and the extra keys of each class, and warn of held-out
-        samples that are trained on.
+        """Logs the mixture's shares and the extra keys of each user class.
+
+        Also warns about held-out samples that are in the training data.
         """
         parts = [it.part for it in self.opened if it.role == "train" and it.part]
         for line in describe_shares(parts, self.cfg.data.replay if self._replay_scenes else 0):
@@ -175,7 +184,7 @@ class RunData:
             extra = [key for key in source.further if key not in source.understood]
             if extra:
                 log.text(f"{source} has the extra keys {', '.join(extra)}")
-            log.early_lines += source.warnings  # only for log.txt: they have been printed
+            log.early_lines += source.warnings  # already printed, so they go only to log.txt
         log.early_lines += copies.printed
         copies.printed.clear()
         for it in self.validated:
@@ -193,8 +202,10 @@ class RunData:
         return overlap.images_of(self.trained, self._say)
 
     def track_training(self, run: Run) -> None:
-        """Warn of held-out samples that were trained on before this launch, and add today's
-        training images to the run's list. Call it after `describe`.
+        """Warns about held-out samples that were trained on before this launch.
+
+        Also adds the current training images to the run's list, after the next checkpoint is
+        saved. Call this after `describe`.
         """
         if not dist.is_main():
             return
@@ -212,7 +223,7 @@ class RunData:
         run.checkpoints.after_next_save.append(write)
 
     def label_digest(self) -> LabelDigest:
-        """The `labels` of a `Validation`. Generated scenes never change, and are not included."""
+        """Returns `Validation.labels`. Generated scenes never change, so they are omitted."""
         return LabelDigest([it.files for it in self.scored if it.files], self._say)
 
     def _describe_scored(self, opened: Opened) -> str:
@@ -239,18 +250,18 @@ class RunData:
             self._repeats.append(repeats[source.path])
             if self.cfg.workers and user_code.is_built_by_each_worker(source.file):
                 log.text(f"{source} keeps files or threads open: each worker builds its own copy")
-        if dist.is_main():  # in time, its samples cover the training data
+        if dist.is_main():  # over time, rank 0's samples cover all of the training data
             trained = [(it.user_set, it.names()) for it in self.trained if it.user_set]
             scored = [(it.user_set, it.names()) for it in self.scored if it.user_set]
             self._overlap = OverlapCheck(trained, scored, log)
 
     def reader(self, log: Logger) -> Read:
-        """read(key, attempt) of the training samples: mixed with replay, all with the same keys."""
+        """Returns read(key, attempt) for training, with replay mixed in and missing keys filled."""
         read = self.completed(self.mixed(log), log.text)
         return partial(self._visit, read) if self._repeats else read
 
     def _visit(self, read: Read, key: int | tuple[int, ...], attempt: int = 0) -> dict[str, Any]:
-        """A sample for which the user's classes make new random choices."""
+        """Reads a sample inside `visits.visit`, so that user classes make fresh random choices."""
         for check in self._repeats:
             check.check_worker()
         position = key[0] if isinstance(key, tuple) else key
@@ -262,24 +273,24 @@ class RunData:
         return sample
 
     def mixed(self, log: Logger) -> Read:
-        """read(key, attempt) of `train`, with the share `data.replay` of samples from `replay`."""
+        """Returns read(key, attempt) for `train`, with the fraction `data.replay` from `replay`."""
         if not self._replay_scenes:
             return self._read
         system, options, _ = self._replay_scenes
         return with_named_replay(self.train, self.cfg, log, system, options, self._open_replay)
 
     def completed(self, read: Read, warn: Callable[[str], None]) -> Read:
-        """`read`, whose samples have the extra keys of all sets that are trained on."""
+        """Wraps `read` so that every sample has the extra keys of all training sets."""
         user_sets = [it.user_set for it in self.trained]
         return with_all_keys(read, user_sets, self._sizes_of, warn, self._lead)
 
     def reference_source(self) -> Scenes:
-        """The `reference` of a `Validation`."""
+        """Returns the value for `Validation.reference`."""
         return self._reference_scenes._replace(open_set=self._open_reference)
 
 
 def _classes_of(sets: Iterable[Opened]) -> list[UserSet]:
-    """Each FILE.py:NAME among some sets, once."""
+    """Returns the distinct user classes (FILE.py:NAME) in `sets`."""
     return list({it.user_set.path: it.user_set for it in sets if it.user_set}.values())
 
 

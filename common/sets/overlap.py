@@ -1,16 +1,16 @@
-"""Warns of held-out samples that are trained on, or were earlier. It never stops a run.
+"""Warns about held-out samples that are, or once were, in the training data. Never stops a run.
 
-Two samples overlap if they have the same path, or an image with the same content. Only images of
-equal size are read. A run lists the IDs of all images in its training sets so far, and in those of
-the run that it started from, in
+Two samples overlap if they have the same path, or an image with the same content. Only images with
+equal file sizes are read. A run records the IDs of all images in its training sets so far, and in
+those of the run that it started from, in
 
     WORKSPACE/checkpoint/trained_on.json    {"images": [[size, checksum], ...]}
 
-The list is written after a launch's first checkpoint. It is not part of any file of weights.
+The list is written after the first checkpoint of each launch. It is not part of any weights file.
 
-eval.py warns too, given a workspace. Remote sets are compared by path, and data set classes only
-within one launch. Above 20,000 files, or 1 GB of validation files, checks of content are skipped,
-with a log line. If the list cannot be read or written, the run warns and continues.
+eval.py also warns if it is given a workspace. Remote sets are compared by path, and data set
+classes only within one launch. Above 20,000 files, or 1 GB of validation files, the content checks
+are skipped, which is logged. If the list cannot be read or written, the run warns and continues.
 """
 
 import json
@@ -30,12 +30,12 @@ from ..state import HELD_OUT
 from .sample_files import Image, ImageId, SampleFiles, id_of, size_of
 
 _Say = Callable[[str], None]
-_Images = list[tuple[str, Image]]  # each with its sample
-_Opened = Any  # of opened.py, which imports this module
+_Images = list[tuple[str, Image]]  # (sample, image) pairs
+_Opened = Any  # `opened.Opened`; importing it here would be circular
 
 
 def images_of(sets: Iterable[_Opened], say: _Say) -> _Images:
-    """The images of those sets that are quick to compare. A line names each of the others."""
+    """Returns the images of the sets that are cheap to compare, and logs each skipped set."""
     images = []
     for it in sets:
         with _warning(f"list the images of {it.option}", say):
@@ -47,7 +47,7 @@ def images_of(sets: Iterable[_Opened], say: _Say) -> _Images:
 
 
 def _list_images(files: SampleFiles) -> tuple[_Images, str]:
-    """The images that can be compared, and why others cannot."""
+    """Returns the images that can be compared by content, and the reason if some cannot be."""
     if files.image_count > MAX_FILES:
         return [], f"it has more than {MAX_FILES:,} images"
     listed = list(files.images())
@@ -58,8 +58,10 @@ def _list_images(files: SampleFiles) -> tuple[_Images, str]:
 
 
 class HeldOut:
-    """Samples that should never have been trained on. kind: what messages call them. All ranks
-    create it; only the first one reads files.
+    """Checks held-out samples for overlap with training data.
+
+    kind: the word for the samples in messages, such as "validation". All ranks create this object,
+    but only rank 0 reads files.
     """
 
     def __init__(self, kind: str, sets: Sequence[_Opened], say: _Say) -> None:
@@ -70,7 +72,7 @@ class HeldOut:
         self._reported: set[str] = set()
 
     def check_training(self, paths: Iterable[str], images: _Images) -> None:
-        """Warn of those that are among the training samples, which have these paths and images."""
+        """Warns about held-out samples that are among the training `paths` or `images`."""
         found = dict.fromkeys(self._paths.intersection(paths), "")
         with _warning(f"compare the {self._kind} images with the training images", self._say):
             alike = [(sample, image) for sample, image in images if size_of(image) in self._by_size]
@@ -80,7 +82,10 @@ class HeldOut:
         self._warn(found, "trained on", HELD_OUT)
 
     def check_earlier(self, ids: Iterable[ImageId], when: str) -> None:
-        """Warn of those with one of these images, which were trained on at that time."""
+        """Warns about held-out samples with an image among `ids`, the earlier training images.
+
+        when: completes "were trained on ..." in the warning.
+        """
         found = {}
         with _warning(f"compare the {self._kind} images with earlier training data", self._say):
             found = {sample: "" for sample, _ in self._among(ids)}
@@ -95,18 +100,18 @@ class HeldOut:
         return by_size
 
     def _among(self, ids: Iterable[ImageId | None]) -> Iterator[tuple[str, ImageId]]:
-        """(sample, ID) of the images that have one of these IDs."""
+        """Yields (sample, ID) for each held-out image whose ID is in `ids`."""
         wanted = set(filter(None, ids))
         for size in sorted({size for size, _ in wanted}):
             for sample, image in self._by_size.get(size, ()):
                 known = id_of(image)
                 if known not in wanted and id_range(size, str(image)) != id_range(size):
-                    known = id_of(image, middle_only=True)  # as 0.13 stored it for every format
+                    known = id_of(image, middle_only=True)  # 0.13 stored this ID for all formats
                 if known in wanted:
                     yield sample, known
 
     def _warn(self, found: dict[str, str], what: str, remedy: str, is_past: bool = False) -> None:
-        """found: {sample: a remark on it}. No sample is reported twice."""
+        """Warns about the samples in `found`, {sample: remark}, that were not reported before."""
         new = found.keys() - self._reported
         if not new:
             return
@@ -118,8 +123,9 @@ class HeldOut:
 
 
 def read_trained(weights: str | Path | None, say: _Say) -> set[ImageId]:
-    """The images in the training data of the run that these weights belong to. None are known for
-    weights outside a run's folder, or for a run of version 0.12 or earlier.
+    """Returns the IDs of the training images of the run that `weights` belong to.
+
+    The set is empty for weights outside a run's folder, and for runs of version 0.12 or earlier.
     """
     ids = set()
     with _warning(f"read the list of the images that {weights} was trained on", say):
@@ -130,7 +136,7 @@ def read_trained(weights: str | Path | None, say: _Say) -> set[ImageId]:
 
 
 def write_trained(folder: Path, earlier: set[ImageId], images: _Images, say: _Say) -> None:
-    """Write the list of a run, into its folder of checkpoints."""
+    """Writes the IDs in `earlier` and of `images` to TRAINED_ON in the checkpoint `folder`."""
     with _warning(f"write {folder / TRAINED_ON}, the list of the training images", say):
         ids = earlier.union(filter(None, (id_of(image) for _, image in images)))
         if ids:
@@ -151,7 +157,10 @@ def warn_if_trained(weights: str | Path | None, sets: Callable[[], Sequence[_Ope
 
 
 def _find_list(weights: str | Path | None) -> Path | None:
-    """The list for a run's folder, RUN:STEP, or a file or pipeline in that folder."""
+    """Returns the path of the TRAINED_ON file for `weights`, or None.
+
+    weights: a run's folder, RUN:STEP, or a file or pipeline in that folder.
+    """
     if not weights:
         return None
     folder, _, step = str(weights).rpartition(":")
@@ -171,7 +180,7 @@ def _is_remote(image: Image) -> bool:
 
 @contextmanager
 def _warning(task: str, say: _Say) -> Iterator[None]:
-    """Any error in the block becomes a warning: a user's own reader may raise any kind."""
+    """Turns any exception in the block into a warning, since a user's reader may raise anything."""
     try:
         yield
     except Exception as error:

@@ -1,7 +1,8 @@
-"""How `tools/data.py convert` proves its output, in the four folders that convert labels.
+"""Verifies the output of `tools/data.py convert`, in the four systems that convert labels.
 
-Some results are read back with the trainer's reader, and compared with the source. Code that drops
-labels on the way says so with `note_left_out`, and the shares are printed with their reasons.
+Some converted samples are read back with the trainer's reader and compared with the source. Code
+that drops labels reports that with `note_left_out`, and the dropped fractions are printed with
+their reasons.
 """
 
 from collections import defaultdict
@@ -15,17 +16,19 @@ import numpy as np
 from ..files.outputs import unstaged
 from ..runtime.words import plural
 
-PRECISION = 1e-3  # of each stored value, relative to the source's
-_SOURCES = 100  # so many sequences have their first sample read back
-_MUCH = 1 / 3  # the share of the labels whose loss is a warning
+PRECISION = 1e-3  # relative tolerance between a stored value and its source
+_SOURCES = 100  # the first sample of each sequence is verified, up to this many verified samples
+_MUCH = 1 / 3  # warn if at least this fraction of the labels is dropped
 
-# (reason, the share of the places that had a label, the share of those labels that was dropped)
+# (reason, fraction of the positions that had a label, fraction of those labels that was dropped)
 _notes: ContextVar[list[tuple[str, float, float]] | None] = ContextVar("notes", default=None)
 
 
 def note_left_out(reason: str, known: np.ndarray, kept: np.ndarray) -> None:
-    """Count the labels of a mask `known` that are outside the mask `kept`. It does nothing outside
-    of `Proof.counting`, so readers that training uses too can call it. reason: follows "12%".
+    """Counts the labels that are in the mask `known` but not in the mask `kept` as dropped.
+
+    Does nothing outside `Proof.counting`, so readers that are also used in training can call it.
+    reason: the text that follows the percentage in the report.
     """
     notes = _notes.get()
     if notes is not None and known.any():
@@ -34,7 +37,7 @@ def note_left_out(reason: str, known: np.ndarray, kept: np.ndarray) -> None:
 
 
 def is_counting() -> bool:
-    """For masks that would take long to compute."""
+    """Returns whether `Proof.counting` is active, so callers can skip costly masks otherwise."""
     return _notes.get() is not None
 
 
@@ -45,12 +48,13 @@ def compare(
     slack: float = 0.0,
     precision: float = PRECISION,
 ) -> None:
-    """ValueError if what was read back is not what the source has. slack: an absolute error that is
-    allowed, besides the relative `precision`.
+    """Raises ValueError if the values read back (`found`) differ from the source's (`given`).
+
+    slack: the absolute tolerance, added to the relative tolerance `precision`.
     """
     if found.shape != given.shape:
         raise ValueError(f"{what} of shape {given.shape} would be read as {found.shape}")
-    if np.array_equal(found, given):  # saves float64 copies of images
+    if np.array_equal(found, given):  # fast path, which avoids float64 copies of images
         return
     wrong = ~np.isclose(found, given, precision, slack, equal_nan=True)
     if wrong.any():
@@ -61,7 +65,10 @@ def compare(
 
 
 class Proof:
-    """The evidence of one conversion. samples: what it writes, such as "frames"."""
+    """Verifies one conversion and counts its dropped labels.
+
+    samples: the word for the converted samples in messages, such as "frames".
+    """
 
     def __init__(self, samples: str) -> None:
         self.samples = samples
@@ -73,7 +80,7 @@ class Proof:
 
     @contextmanager
     def counting(self) -> Iterator[None]:
-        """Around the reading of a sample, and its `count`."""
+        """Collects `note_left_out` calls. Wrap it around reading a sample and calling `count`."""
         token = _notes.set([])
         try:
             yield
@@ -81,8 +88,9 @@ class Proof:
             _notes.reset(token)
 
     def count(self, kept: np.ndarray, weight: float = 1.0) -> None:
-        """Add a sample's labels, the mask `kept`, and those that were dropped on the way. weight:
-        what it counts if it is labelled everywhere.
+        """Adds a sample's kept labels (the mask `kept`) and dropped labels to the totals.
+
+        weight: how much the sample counts if it is fully labelled.
         """
         notes = _notes.get() or []
         labels = notes[0][1] if notes else np.count_nonzero(kept) / max(1, kept.size)
@@ -95,37 +103,38 @@ class Proof:
     def read_back(
         self, source: object, read: Callable[[], None], files: Iterable[Path], is_first: bool
     ) -> None:
-        """Call after writing each sample. ValueError, and its files are removed, if it is wrong.
+        """Call after writing each sample. Deletes `files` and raises ValueError if it is wrong.
 
-        read: reads it as training does, and compares it. That is done for the samples number 1, 2,
-        4, 8 and so on, and where `is_first` of a sequence; after a failure, for all.
+        read: reads the sample as training does and compares it with the source. It is called for
+        samples 1, 2, 4, 8 and so on, for the first sample of a sequence (`is_first`), and for every
+        sample after a failure.
         """
         self.written += 1
         is_due = self.written.bit_count() == 1 or (is_first and self.read < _SOURCES)
         if not (is_due or self.has_failed):
             return
         try:
-            with self.counting():  # what the reader notes is not the sample's
+            with self.counting():  # keeps the reader's notes out of the sample's counts
                 read()
         except ValueError as error:
             self.has_failed = True
             self.written -= 1
             for file in files:
                 file.unlink(missing_ok=True)
-                with suppress(OSError):  # it has other files
+                with suppress(OSError):  # the folder is not empty
                     file.parent.rmdir()
             fault = f"{source}: training could not use the result: {unstaged(str(error))}"
             raise ValueError(fault) from None
         self.read += 1
 
     def reasons(self) -> str:
-        """Why labels were left out, each reason with its share; "" if none were."""
+        """Lists the reasons for dropping labels, each with its percentage; "" if there are none."""
         total = self.kept + sum(self.left_out.values())
         shares = sorted(self.left_out.items(), key=lambda entry: -entry[1])
         return "; ".join(f"{_percent(lost / total)} {reason}" for reason, lost in shares if lost)
 
     def report(self) -> None:
-        """Print what was read back, and the share of the labels that is left out."""
+        """Prints how many samples were verified and the fraction of labels that was dropped."""
         if not self.written:  # all samples were up to date
             return
         checked = f"Verified {self.read} of {self.written} converted {self.samples}"

@@ -1,4 +1,4 @@
-"""The files of a data set's samples, by which they are recognised under any name."""
+"""Identifies a data set's samples by the content of their files, regardless of their names."""
 
 import os
 import zlib
@@ -10,23 +10,23 @@ from ..files.fingerprints import MAX_FILES, content_digest, fingerprints, id_ran
 from ..files.packed import packed_at
 from ..runtime.errors import caught
 
-MAX_LABEL_BYTES = 10**9  # of the files that `LabelDigest` reads
+MAX_LABEL_BYTES = 10**9  # limit on the total size of the files that `LabelDigest` reads
 
 ImageId = tuple[int, int]  # see `image_id`
 Image = str | Path | ImageId  # a file; for a derived copy, the stored ID of its original
 
 
 class SampleFiles(NamedTuple):
-    """The files of one data set. They may be millions, so they are listed only on request."""
+    """The files of one data set. There may be millions, so they are listed only on request."""
 
     image_count: int
-    # (a sample as in `Opened.paths`, one of its images). None: a copy that records no original
+    # Yields (sample as in `Opened.paths`, image). The image is None for a copy with no stored ID
     images: Callable[[], Iterable[tuple[str, Image | None]]]
     labels: Callable[[], Iterable[str | Path]] = tuple  # the files that scores depend on
 
 
 def size_of(image: Image) -> int | None:
-    """The size of an image, without reading it; None if its file is missing."""
+    """Returns an image's file size in bytes without reading it; None if the file is missing."""
     if isinstance(image, tuple):
         return image[0]
     packed, name = packed_at(image)
@@ -40,7 +40,7 @@ def size_of(image: Image) -> int | None:
 
 
 def id_of(image: Image, middle_only: bool = False) -> ImageId | None:
-    """`image_id`, also within a packed set; None if the file is missing."""
+    """Like `image_id`, but also works inside a packed set. Returns None if the file is missing."""
     if isinstance(image, tuple):
         return image
     packed, name = packed_at(image)
@@ -55,8 +55,9 @@ def id_of(image: Image, middle_only: bool = False) -> ImageId | None:
 
 
 class LabelDigest:
-    """Returns a digest of the held-out images and labels as they are now, or "" if that is unknown.
-    After the first call it reads only files whose size or time has changed.
+    """A callable that returns a digest of the current held-out images and labels ("" if unknown).
+
+    After the first call, it reads only the files whose size or modification time has changed.
     """
 
     def __init__(self, sets: Sequence[SampleFiles], say: Callable[[str], None]) -> None:
@@ -74,7 +75,7 @@ class LabelDigest:
             if sum(map(os.path.getsize, paths)) > MAX_LABEL_BYTES:
                 return self._skip(f"they exceed {MAX_LABEL_BYTES / 1e9:g} GB")
             self._known = fingerprints(Path(), paths, self._known)
-        except Exception as error:  # a user's own reader may raise any kind
+        except Exception as error:  # a user's reader may raise any exception
             return self._skip(caught(error))
         return content_digest(self._known) if self._known else ""
 

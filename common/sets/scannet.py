@@ -1,5 +1,6 @@
-"""Scenes of ScanNet: scene0000_00/{color/0.jpg, depth/0.png, pose/0.txt, intrinsic/}, perhaps in
-scans/, and its frames_25k.
+"""Reader for ScanNet scenes: scene0000_00/{color/0.jpg, depth/0.png, pose/0.txt, intrinsic/}.
+
+The scenes may be inside scans/. The frames_25k subset is supported too.
 """
 
 import io
@@ -22,8 +23,10 @@ SCENE = re.compile(r"scene(\d{4})_\d\d")
 
 
 class ScanNet(Reader):
-    """Depth in millimetres; the image is brought to its size. `root` holds the scenes, or scans/
-    and scans_test/. Scenes above 660 are the test split. Frames without a finite pose are left out.
+    """ScanNet scenes. Depth is in millimetres, and images are resized to the depth map's size.
+
+    `root` contains either the scenes, or scans/ and scans_test/. Scenes numbered above 660 are the
+    test split. Frames without a finite pose are skipped.
     """
 
     sought = "ScanNet scene sceneXXXX_XX"
@@ -52,7 +55,7 @@ class ScanNet(Reader):
         folder = self.sequences[item]
         name = str(number)
         intrinsics = folder / "intrinsic" / "intrinsic_depth.txt"
-        if not storage.is_file(intrinsics):  # the frames_25k
+        if not storage.is_file(intrinsics):  # the layout of the frames_25k subset
             name = f"{number:06d}"
             intrinsics = folder / "intrinsics_depth.txt"
         files = f"color/{name}.jpg", f"depth/{name}.png", f"pose/{name}.txt"
@@ -66,7 +69,7 @@ class ScanNet(Reader):
 
 
 def read_resized(path: Path, size: tuple[int, int]) -> np.ndarray:
-    """An image (H, W, 3) uint8 RGB, brought to this (width, height)."""
+    """Reads an image as (H, W, 3) uint8 RGB, resized to `size` = (width, height)."""
     data = io.BytesIO(storage.read_bytes(path))
     with storage.blame(path, "not a readable image"), Image.open(data) as image:
         image.draft("RGB", size)  # a JPEG twice as large is decoded at half its size

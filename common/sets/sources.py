@@ -1,4 +1,4 @@
-"""What `tools/data.py convert` remembers of its sources: see docs/data-formats.md.
+"""Tracks the sources of `tools/data.py convert` across conversions. See docs/data-formats.md.
 
     sources = Sources(outputs, root, [Source(...), ...], stored)    # recognises and names them
     sources.check(items)
@@ -6,11 +6,11 @@
     with sources.converting():
         sources.convert(items, write, unit)
 
-The record, OUT/.written/sources.jsonl, gets a line whenever a source changes. The last line of a
-name is its state.
+A line is appended to the record, OUT/.written/sources.jsonl, whenever a source changes. The last
+line for a name is that source's current state.
 
-Recognising a source is a guess, so it must not lose anything. If a source lacks images that the
-stored samples were made from, the samples that it replaces are set aside: see files/set_aside.py.
+Matching a source to the record is heuristic, so it must never lose data. If a source lacks images
+that its stored samples were made from, the replaced samples are set aside: see files/set_aside.py.
 """
 
 import hashlib
@@ -48,23 +48,24 @@ _LABEL = re.compile(
 
 @dataclass
 class Entry:
-    """A line of the record."""
+    """The state of one source, stored as one line of sources.jsonl."""
 
-    name: str  # in the converted set
+    name: str  # the source's name in the converted set
     given: str = ""  # the name that the source would get if it were new
-    paths: list[str] = field(default_factory=list)  # absolute, and from the converted set
-    files: dict[str, list] = field(default_factory=dict)  # fingerprints
-    root: str = ""  # the folder that it was found in, perhaps as a link
+    paths: list[str] = field(default_factory=list)  # absolute, and relative to the converted set
+    files: dict[str, list] = field(default_factory=dict)  # {file key: fingerprint}
+    root: str = ""  # the folder in which the source, or a link to it, was found
     images: list[int] = field(default_factory=list)  # see `Source.image_id`
     side: str | None = None
-    held: list[int] = field(default_factory=list)  # of BOTH: the held-out images, if known
+    held: list[int] = field(default_factory=list)  # if side is BOTH: the held-out images, if known
     val: int | None = None  # --val when it was last converted
     is_missing: bool = False
-    notes: dict[str, Any] = field(default_factory=dict)  # the converter's own
-    listed: list[str] | None = None  # moge: its frames that have been put into the lists
-    lacks_images: bool = False  # of the stored samples, until it has been converted
-    lists_fewer: bool = False  # `images` than the stored samples have, until it has been converted
-    lists_skipped: bool = False  # in 0.13, `images` also had those that --stride skips
+    notes: dict[str, Any] = field(default_factory=dict)  # converter-specific data
+    listed: list[str] | None = None  # moge only: the frames already added to the sample lists
+    # The next two flags are cleared once the source has been converted
+    lacks_images: bool = False  # the source lacks images that its stored samples were made from
+    lists_fewer: bool = False  # `images` omits some images of the stored samples
+    lists_skipped: bool = False  # written by 0.13, where `images` included those --stride skips
 
     def contents(self) -> set[tuple[int, int]]:
         return {(size, value) for size, _, value in self.files.values()}
@@ -82,11 +83,12 @@ class Source:
 
     given: str
     path: Path
-    images: Mapping[str, Path | str]  # by which it is recognised
+    images: Mapping[str, Path | str]  # the images by which the source is recognized
     others: Mapping[str, Path | str]  # labels, cameras: all other files that affect the result
     options: Any = None  # whatever else affects the result
-    recording: str = ""  # if it is only a part of one
-    skipped: Mapping[str, Path] = field(default_factory=dict)  # by --stride, if keys are no paths
+    recording: str = ""  # the recording that this source is part of, if any
+    # The images that --stride skips. Needed only if the keys are not paths
+    skipped: Mapping[str, Path] = field(default_factory=dict)
     entry: Entry = field(init=False)
     earlier: Entry | None = field(init=False, default=None)
 
@@ -99,11 +101,11 @@ class Source:
         return self.entry.side
 
     def numbered(self, number: int) -> str:
-        """A name for this source if its own is taken."""
+        """Returns an alternative name, for use if `given` is already taken."""
         return f"{self.given}_{number}"
 
     def image_id(self, key: str) -> int | None:
-        """Equal for all copies of an image. None if there is no such image."""
+        """Returns a content ID of the image `key`, equal for all its copies; None if missing."""
         size, _, value = self.entry.files.get(key, (0, 0, 0))
         return size << 32 | value if size else None
 
@@ -117,7 +119,10 @@ class Source:
 def of_frames(
     given: str, path: Path, frames: Iterable[Sequence[Path]], others: Iterable[Path], options: Any
 ) -> Source:
-    """frames: the files of each frame that is converted, its image first. others: of all frames."""
+    """Builds a `Source` from the files of its frames.
+
+    frames: the files of each frame to convert, image first. others: files shared by all frames.
+    """
     key = lambda file: Path(os.path.relpath(file, path)).as_posix()
     frames = list(frames)
     images = {key(image): image for image, *_ in frames}
@@ -127,7 +132,7 @@ def of_frames(
 
 
 def as_note(finding: Finding) -> list:
-    """A finding for `Sources.finish`, so that it can be reported again: `Finding(name, *note)`."""
+    """Serializes a finding as a note for `Sources.finish`. `Finding(name, *note)` restores it."""
     return [float(finding.fit), finding.fault, finding.setting, bool(finding.proven), finding.error]
 
 
@@ -136,12 +141,12 @@ def has_record(out: Path) -> bool:
 
 
 def is_output_inside(out: Path, root: Path) -> bool:
-    """Whether an earlier conversion has written its results below the folder of its sources."""
+    """Returns whether `out` is inside the source folder `root` and holds an earlier conversion."""
     return root.resolve() in out.resolve().parents and (out / RECORDS).is_dir()
 
 
 def read_entries(out: Path) -> Iterator[Entry]:
-    """The lines of a set's record, except damaged ones."""
+    """Yields the entries in the sources.jsonl of the converted set `out`, skipping damaged ones."""
     for line in read_lines(out / _RECORD):
         try:
             entry = Entry(**{"lists_skipped": "listed" not in line} | line)
@@ -151,7 +156,7 @@ def read_entries(out: Path) -> Iterator[Entry]:
 
 
 def files_below(folder: Path, out: Path) -> tuple[dict[str, Path], dict[str, Path]]:
-    """`Source.images` and `Source.others` of a folder in any layout. `out` may lie inside it."""
+    """Returns `Source.images` and `Source.others` for a folder of any layout, excluding `out`."""
     inner = source_paths(out, folder)[1]
     images, others = {}, {}
     for name in storage.walk(folder)[0]:
@@ -162,10 +167,10 @@ def files_below(folder: Path, out: Path) -> tuple[dict[str, Path], dict[str, Pat
 
 
 class Sources:
-    """The sources of one command, each with its `entry`.
+    """The sources of one `convert` command. Sets the `entry` of each source.
 
-    root: the folder that they were found in. stored: {name: side} of what the converted set
-    contains, perhaps from a version that kept no record of sources.
+    root: the folder in which the sources were found. stored: {name: split} of the sources already
+    in the converted set, possibly written by a version that kept no record of sources.
     """
 
     def __init__(
@@ -189,11 +194,11 @@ class Sources:
             paths = outputs.recorded_source(Item(name)) or []
             self.entries[name] = Entry(name, name, paths, side=stored[name])
         self._before = dict(self.entries)
-        self.absent = dict(self.entries)  # those that are not among the sources
+        self.absent = dict(self.entries)  # the entries that match none of the current sources
         self._recognise()
         self._protect()
         self.missing = [entry for entry in self.absent.values() if self._is_gone(entry)]
-        # --overwrite converts everything again, but continues if that was interrupted
+        # --overwrite converts everything again, unless it resumes an interrupted conversion
         is_continued = unfinished_in(outputs.folder).issuperset(it.name for it in sources)
         self.may_keep = not outputs.overwrite or is_continued
 
@@ -232,7 +237,7 @@ class Sources:
             self.entries[source.name] = source.entry
 
     def _protect(self) -> None:
-        """Note the sources that lack images of the samples which they will replace."""
+        """Marks the sources that lack images used by the stored samples that they will replace."""
         for source in self.all:
             before = self._before.get(source.name)
             if before:
@@ -246,12 +251,15 @@ class Sources:
                 self.outputs.irreplaceable.add(source.name)
 
     def _may_replace(self, source: Source, entry: Entry) -> bool:
-        """Under another name and in another folder, the same images may have labels of another
-        kind, as may images outside the source. The entry's samples may be all that is left.
+        """Returns whether `source`, found at a new path, may replace the samples of `entry`.
+
+        Sharing images is not enough: under another name and in another folder, or outside the
+        source's folder, the same images may have a different kind of labels. The entry's samples
+        may be the only remaining copy of its labels.
         """
         if entry.name not in self.absent:
             return False
-        if entry.given != source.given and _share_left(source, entry) <= 0.5:  # an excerpt
+        if entry.given != source.given and _share_left(source, entry) <= 0.5:  # only an excerpt
             return False
         are_own = not any(key.startswith("../") for key in source.images)
         if are_own and (self.is_in_root(entry) or entry.given == source.given):
@@ -270,7 +278,7 @@ class Sources:
             source.entry.images = source.entry.images or entry.images  # if all are unreadable now
 
     def _name(self, source: Source) -> str:
-        """Name a source that was not recognised. `Outputs` decides if it may replace a namesake."""
+        """Names an unmatched source. `Outputs` decides if it may replace one of the same name."""
         name = source.given
         namesake = self.absent.get(name)
         if namesake and not namesake.files:
@@ -289,18 +297,22 @@ class Sources:
         return any(f"{path}/".startswith(f"{self._root}/") for path in paths)
 
     def foreign(self) -> set[str]:
-        """The names that commands with another source folder have converted."""
+        """Returns the names of the entries that were converted from another source folder."""
         return {it.name for it in self.absent.values() if it.paths and not self.is_in_root(it)}
 
     def _is_gone(self, entry: Entry) -> bool:
-        """Whether an absent entry's source is missing, as opposed to another command's."""
+        """Whether an absent entry's source is missing, rather than in another source folder."""
         places = (os.path.join(self.outputs.folder.resolve(), path) for path in entry.paths)
         is_there = any(storage.is_dir(path) or storage.is_file(path) for path in places)
         return bool(entry.paths) and (self.is_in_root(entry) or not is_there)
 
     def split(self, val: int, rule: Callable[[Sequence[Source]], Sequence[str]]) -> None:
-        """Give each source a side. rule: the sides of some sources in a first conversion."""
-        known = [source for source in self.all if source.side and self.stored]  # else emptied
+        """Assigns each source to a split (`side`).
+
+        rule(sources): returns the splits that these sources would get in a first conversion.
+        """
+        # If `stored` is empty, the converted set was emptied and the recorded splits do not count
+        known = [source for source in self.all if source.side and self.stored]
 
         def by_rule() -> set[str]:
             return {it.name for it, side in zip(known, rule(known), strict=True) if side != TRAIN}
@@ -334,8 +346,10 @@ class Sources:
         return {entry.val for entry in entries if entry.val is not None}
 
     def check(self, items: Mapping[Source, Item]) -> None:
-        """`Outputs.check`, which accepts the sources that have moved, and refuses another recording
-        under a stored name: its samples may be all that is left of the first.
+        """Calls `Outputs.check`, after recording the new paths of sources that have moved.
+
+        Without --overwrite, raises OtherSource if a different recording has a stored name: the
+        stored samples may be the only remaining copy of the original recording.
         """
         folder = self.outputs.folder
         for source in [] if self.outputs.overwrite else self.all:
@@ -350,7 +364,7 @@ class Sources:
         self.outputs.check(items.values())
 
     def is_current(self, source: Source, item: Item) -> bool:
-        """Whether a source needs no conversion. Its notes then have what `finish` was given."""
+        """Returns whether `source` is up to date. If so, its entry has the notes from `finish`."""
         is_current = self.may_keep and source.entry.notes.get("job") == item.job
         is_current = is_current and self.outputs.progress(item) == "done"
         self.unchanged += is_current
@@ -359,8 +373,10 @@ class Sources:
     def convert(
         self, items: Mapping[Source, Item], write: Callable[[Source, Item], dict | None], unit: str
     ) -> dict[Source, str]:
-        """`write` and `finish` each source that is not current. `write` returns its notes.
-        Returns the faults of those that failed, whose earlier samples stay.
+        """Calls `write` and `finish` for each source that is not up to date.
+
+        `write` returns the source's notes. Returns {source: error message} for the sources that
+        failed; their earlier samples are kept.
         """
         failed = {}
         for source, item in progress_bar(items.items(), "convert", unit=unit):
@@ -380,7 +396,7 @@ class Sources:
 
     @contextmanager
     def converting(self) -> Iterator[None]:
-        """Around the conversion. The record is written first, in case of an interruption."""
+        """Context manager for the conversion. Saves the record first, in case of interruption."""
         folder = self.outputs.folder
         self._report_names()
         for entry in self.missing:
@@ -403,7 +419,7 @@ class Sources:
             raise
         finally:
             self.outputs.aside.report()
-        if self.unchanged < len(self.all):  # an index does not watch every scene
+        if self.unchanged < len(self.all):  # a cached index does not notice changes in every scene
             for part in ("", "train", "val", "kubric"):
                 index.forget(folder / part)
         if self.unchanged:
@@ -411,13 +427,16 @@ class Sources:
             print(f"{share} unchanged, not converted again")
 
     def _undo(self, size: int) -> None:
-        """Forget a command that has converted nothing, so that a mistake cannot move the split."""
+        """Truncates the record to `size` bytes after a command that converted nothing.
+
+        This keeps a mistaken command from changing the split.
+        """
         os.truncate(self._record, size)
         if not size:
             self._record.unlink()
 
     def save(self, source: Source | None = None) -> None:
-        """Record what has changed in all entries, or in that of one source."""
+        """Appends the changed entries to the record: all of them, or only that of `source`."""
         entries = [source.entry] if source else self.entries.values()
         hashes = {entry.name: hash(repr(vars(entry))) for entry in entries}
         changed = [name for name in hashes if hashes[name] != self._saved.get(name)]
@@ -436,13 +455,13 @@ class Sources:
             print(f"{folder}: stored under other names, because theirs are taken: {some_of(new)}")
 
     def report_missing(self, fate: str = _STAYING) -> None:
-        """Warn of sources that are gone, while their samples are in the set. fate: of these."""
+        """Warns about missing sources that still have samples. fate: what happens to those."""
         names = [entry.name for entry in self.missing if entry.name in self.stored]
         if names:
             print(f"WARNING: {self.outputs.folder}: source missing for {some_of(names)}: {fate}")
 
     def report_sides(self, moves: Mapping[tuple[str, str], list[str]]) -> None:
-        """Warn of everything that weakens the validation. moves: see `warn_of_moves`."""
+        """Warns about changed splits and recordings in both splits. moves: see `warn_of_moves`."""
         sides = defaultdict(set)
         for source in self.all:
             sides[source.recording or source.name].add(source.side)
@@ -453,14 +472,17 @@ class Sources:
 
 def _read_files(source: Source, earlier: Mapping[str, list]) -> None:
     files = {**source.images, **source.others}
-    is_large = len(files) >= 100  # a bar for each stereo pair would cost more than its files
+    is_large = len(files) >= 100  # for a stereo pair, a progress bar costs more than the reading
     for key in progress_bar(files, source.given, unit="file", delay=1) if is_large else files:
         source.entry.files[key] = _fingerprint(files[key], earlier.get(key))
     source.entry.images = [image for image in map(source.image_id, source.images) if image]
 
 
 def _fingerprint(path: Path | str, earlier: list | None) -> list:
-    """Also of a packed file. That of an unreadable file is zero: the conversion names the fault."""
+    """Like `fingerprint`, but also works for a file in a packed set.
+
+    Returns zeros for an unreadable file; the conversion reports the error later.
+    """
     with suppress(OSError):
         return fingerprint(path, earlier)
     with suppress(OSError, ValueError):
@@ -470,8 +492,10 @@ def _fingerprint(path: Path | str, earlier: list | None) -> list:
 
 
 def _share(source: Source, entry: Entry) -> float:
-    """The share of equal images, among those that both can have: a stride may have changed.
-    Above 0.5 they are the same recording.
+    """Returns the fraction of images that `source` and `entry` have in common.
+
+    It is relative to the number that both can have, because the stride may have changed. Above 0.5,
+    the two count as the same recording.
     """
     images = set(source.entry.images)
     known = {size << 32 | value for size, value in entry.contents()}.union(entry.images)
@@ -482,8 +506,10 @@ def _share(source: Source, entry: Entry) -> float:
 
 
 def _share_left(source: Source, entry: Entry) -> float:
-    """The share of an entry's images that a source still has, perhaps among files that it does not
-    convert now. Of those, only the files with the name of a missing image are read.
+    """Returns the fraction of the images of `entry` that `source` still has.
+
+    Files that are not being converted now count too. Of those, only files with the name of a
+    missing image are read.
     """
     images = set(entry.images)
     missing = images.difference(source.image_id(key) for key in source.images)

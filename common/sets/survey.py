@@ -1,5 +1,7 @@
-"""What the five `tools/data.py check` share: examine every scene on all cores, and list the bad
-ones in a file that training can exclude. The rule for stopping a run is in verdict.py.
+"""Code shared by the five `tools/data.py check` commands.
+
+Examines every scene on all cores, and writes the bad ones to a list that training can exclude. The
+rule for stopping a run is in verdict.py.
 """
 
 import argparse
@@ -24,11 +26,11 @@ from ..runtime.words import plural
 from . import verdict
 from .verdict import Examine, Finding
 
-SCENES = 12  # in the sample
+SCENES = 12  # number of scenes sampled without --all
 
 T = TypeVar("T")
 
-_examine: Callable[[list[int]], list]  # of a worker process
+_examine: Callable[[list[int]], list]  # set in each worker process by `start_worker`
 
 
 class Scope(NamedTuple):
@@ -44,7 +46,10 @@ ALL = Scope(all=True)
 
 
 def add_options(command: argparse.ArgumentParser, key: str, is_all: bool = False) -> None:
-    """The options of `Scope`. key: the config key that takes the list. is_all: --all is implied."""
+    """Adds the command-line options of `Scope`.
+
+    key: the config key that takes the exclusion list. is_all: make --all the default.
+    """
     add = command.add_argument
     words = "check labels against images in every scene" + (" (the default)" if is_all else "")
     add("--all", action="store_true", default=is_all, help=words)
@@ -61,8 +66,10 @@ def scope_of(args: argparse.Namespace) -> Scope:
 def examine(
     count: int, some: Examine, scope: Scope, run: int = 1, together: int = 1
 ) -> dict[int, Finding]:
-    """{number: finding} of all `count` scenes, or of a sample. some: examines some of them.
-    run: see `verdict.sample`. together: so many of all scenes go into one call.
+    """Returns {index: finding} for all `count` scenes if `scope.all`, otherwise for a sample.
+
+    some(indices): examines those scenes. run: see `verdict.sample`. together: the number of scenes
+    per call of `some` when all are examined.
     """
     if not scope.all:
         return verdict.sample(count, some, SCENES, run)
@@ -73,8 +80,10 @@ def examine(
 def read_all(
     count: int, read: Callable[[int], T | None], scope: Scope, unit: str
 ) -> tuple[list[T], dict[int, str]]:
-    """Call read(number) for all `count` scenes, on the scope's workers. Returns its results in
-    order, without None, and {number: its OSError or ValueError}.
+    """Calls read(index) for all `count` scenes, using the workers of `scope`.
+
+    Returns the results that are not None, in order, and {index: error message} for the scenes that
+    raised OSError or ValueError.
     """
 
     def attempt(item: int) -> tuple[T | None, str | None]:
@@ -140,8 +149,10 @@ def report(
     name_of: Callable[[int], str],
     as_json: bool = False,
 ) -> list[str]:
-    """A line for each bad scene, and their names in the file of `scope`. unusable: {number: why it
-    cannot be trained on}. A line gives an order only where the whole set proves the fault.
+    """Returns a line for each bad scene, and writes their names to `scope.exclude` if it is set.
+
+    unusable: {index: why the scene cannot be trained on}. A line tells the user to change a setting
+    only if the fault is proven for the whole set.
     """
     for line in verdict.failures(it for item, it in findings.items() if item not in unusable):
         print(line)
@@ -164,7 +175,10 @@ def write_names(path: Path, names: list[str], as_json: bool) -> None:
 
 
 def kept_rows(names: Sequence[str], exclude: str | Path) -> list[int]:
-    """The positions of the names that the file `exclude` does not list. ValueError for none."""
+    """Returns the indices of the `names` that are not listed in the file `exclude`.
+
+    Raises ValueError if all names are excluded.
+    """
     excluded = set(read_names(exclude))
     rows = [row for row, name in enumerate(names) if name.strip() not in excluded]
     if not rows:

@@ -17,8 +17,9 @@ from .rgbd import Frame, Reader
 
 
 class TartanAir(Reader):
-    """ENV/ENV/{Easy,Hard}/P000/{image_left,depth_left,pose_left.txt}: images of 640x480, or made
-    smaller; depth in metres.
+    """Reads the layout ENV/ENV/{Easy,Hard}/P000/{image_left,depth_left,pose_left.txt}.
+
+    Images are 640x480 or downscaled from that. Depth is in metres.
     """
 
     sought = "TartanAir sequence ENV/ENV/Easy/P000"
@@ -61,7 +62,7 @@ class TartanAir(Reader):
 def load_tartanair_poses(path: Path) -> np.ndarray:
     try:
         rows = np.loadtxt(storage.read_text(path).split("\n"), usecols=range(7), ndmin=2)
-    except ValueError:  # as other programs write them, or damaged
+    except ValueError:  # another program's format, or a damaged file
         rows = read_table(path, columns=7)
     return tartanair_poses(rows)
 

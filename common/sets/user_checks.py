@@ -1,5 +1,7 @@
-"""Warnings about a user's class that only the content of its items can show: items that differ
-between reads, ranks or workers, and validation items that are trained on.
+"""Content checks for a user's data set class.
+
+Warns about items that differ between reads, ranks or workers, and about validation items that are
+also in the training data.
 """
 
 import hashlib
@@ -23,22 +25,22 @@ from .item import Item
 from .user_set import UserSet
 
 _IMAGES = ("image", "left_image", "video", "color")
-_HELD_OUT_ITEMS = 256  # of a class: so many are recognised in training
-_TRAINED_ITEMS = 32  # of a class: so many are compared with those before the first step
-_FRAMES = 8  # of a sequence
-_SECONDS = 5  # to read the items of one class
+_HELD_OUT_ITEMS = 256  # maximum validation items per class to look for in the training data
+_TRAINED_ITEMS = 32  # maximum training items per class to check before the first step
+_FRAMES = 8  # frames to read per sequence
+_SECONDS = 5  # time limit for reading the items of one class
 _SEED_IT = "sort its file list and seed its split"
 
-Used = tuple[UserSet, Names]  # a class and its items in use, whose names begin with their index
+Used = tuple[UserSet, Names]  # a class and the names of its items in use, which start with an index
 
 
 class _Fingerprint(NamedTuple):
-    name: str  # the last part of its `path`, as the folders may differ between nodes
-    digest: str  # of all its arrays; "" if they are not repeatable
+    name: str  # the last component of the item's `path`, since folders may differ between nodes
+    digest: str  # digest of all the item's arrays; "" if they differ between reads
 
 
 class _Warning:
-    """A warning that is logged once, by whichever data worker first has a reason."""
+    """A warning that is logged only once, by the first data worker that triggers it."""
 
     def __init__(self, log: Logger) -> None:
         self._log = log
@@ -84,11 +86,11 @@ class RepeatCheck:
                 break
 
     def check_worker(self) -> None:
-        """Call it before each sample. It compares once in each new process."""
+        """Compares the items once in each new process. Call this before every sample."""
         if self._process == os.getpid():
             return
         self._process = os.getpid()
-        # Some classes seed the generators at their first read in a worker: no sample gets that one
+        # Discard a worker's first read, because some classes seed the generators during it
         self.source.peek(0)
         where = self._first_difference(_fingerprints(self.source))
         if where:
@@ -129,8 +131,9 @@ def _path_of(item: Item) -> str:
 
 
 class OverlapCheck:
-    """Recognises validation items in another class, by their image or their `path`. Within one
-    class, `warn_if_shared` compares the indices.
+    """Detects validation items in another class's training items, by their image or their `path`.
+
+    Within a single class, `warn_if_shared` compares the indices instead.
     """
 
     def __init__(self, trained: Sequence[Used], validated: Sequence[Used], log: Logger) -> None:
@@ -140,7 +143,8 @@ class OverlapCheck:
         for source, names in validated:
             if classes.keys() - {source.path}:
                 self._remember(source, names)
-        # Two folders may both have a 0001.png: such a path counts only where pixels cannot tell
+        # Two folders may both have a 0001.png, so a bare file name counts as a match only if the
+        # training items are randomized and their pixels cannot be compared
         bare = [mark for mark in self._held_out if mark[0] == "path" and _is_bare(mark[1])]
         if bare and not any(map(_is_random, classes.values())):
             for mark in bare:
@@ -157,11 +161,12 @@ class OverlapCheck:
                 found[mark] = source.path, item.path
                 counts[mark] += 1
         for mark, place in found.items():
-            if mark[0] == "image" or counts[mark] == 1:  # the path of an archive identifies no item
+            # A path that several items share, such as an archive's, does not identify an item
+            if mark[0] == "image" or counts[mark] == 1:
                 self._held_out[mark] = place
 
     def check(self, item: Item) -> None:
-        """Call it with each item that is trained on."""
+        """Warns if `item` matches a validation item. Call this for every training item."""
         if not self._held_out or self._warning.is_given:
             return
         for mark in filter(self._held_out.__contains__, _marks_of(item)):

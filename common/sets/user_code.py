@@ -1,9 +1,9 @@
 """Runs the code of a user's data set, FILE.py:NAME.
 
-Forked workers inherit the data set and share its memory, as under a plain DataLoader. But open
-files, such as those of HDF5 and LMDB, and threads must not cross a fork. A data set that holds any
-is released before the fork, and each process builds it again when it first needs it. If its items
-draw from a random generator that it keeps, each worker reseeds that generator.
+Forked workers inherit the data set and share its memory, as with a plain DataLoader. But threads
+and open files (such as HDF5 and LMDB handles) must not cross a fork. A data set that holds any is
+released before the fork, and each process rebuilds it on first use. If the data set has its own
+random generator that its items draw from, each worker reseeds that generator.
 """
 
 import gc
@@ -36,38 +36,38 @@ from .user_imports import import_folders, import_package, name_clash, project_ro
 @dataclass
 class _File:
     path: Path
-    source: bytes  # read once, so that an edit does not reach the workers of a running training
-    private_name: str  # of its module, if it has no package or its real name is taken
-    folders: list[Path]  # that it imports from
-    root: Path  # of its project
+    source: bytes  # read once, so that later edits do not affect the workers of an ongoing run
+    private_name: str  # module name to use if the file has no package or its real name is taken
+    folders: list[Path]  # the folders that it can import from
+    root: Path  # the root folder of its project
     module: ModuleType | None = None
-    neighbours: dict[str, Path] = field(default_factory=dict)  # that it has imported, by name
-    built: dict[str, Any] = field(default_factory=dict)  # in this process, by `new_key`
-    builders: dict[str, Callable[[], object]] = field(default_factory=dict)  # likewise
-    handles: set[object] = field(default_factory=set)  # that its code has opened, see `_handles`
-    opens_when_built: bool = False  # and not just when an item is read
-    generators: dict[int, str] = field(default_factory=dict)  # their states after the last build
+    neighbours: dict[str, Path] = field(default_factory=dict)  # modules imported from `folders`
+    built: dict[str, Any] = field(default_factory=dict)  # this process's data sets, by `new_key`
+    builders: dict[str, Callable[[], object]] = field(default_factory=dict)  # same keys as `built`
+    handles: set[object] = field(default_factory=set)  # files and threads that its code has opened
+    opens_when_built: bool = False  # it opens handles when built, not only when an item is read
+    generators: dict[int, str] = field(default_factory=dict)  # {id: state} after the last build
     restorers: dict[str, Callable[[], None]] = field(default_factory=dict)  # see `rewind`
-    has_drawn: bool = False  # from one of those, see `draws_from_own_generator`
+    has_drawn: bool = False  # the cached result of `draws_from_own_generator`
     was_released: bool = False
-    opened_by: object = None  # the token of the last command that has used it
+    opened_by: object = None  # the token of the last command that used the file
     handed_out: set[str] = field(default_factory=set)  # NAMEs of `module` that have been used
-    reads_until_reseed: int = 0  # in a worker, see `_start_child`
+    reads_until_reseed: int = 0  # countdown in a worker, see `_start_child`
 
 
 _files: dict[Path, _File] = {}
-_lock = threading.RLock()  # where threads load the data, they take turns
-_inside = threading.local()  # `depth` of this thread's calls of `running`
+_lock = threading.RLock()  # serializes the user's code if data is loaded by threads
+_inside = threading.local()  # `depth`: how deeply this thread's `running` blocks are nested
 
 
 def source_files() -> list[Path]:
-    """Every FILE.py that has been opened, and the neighbours that they have imported."""
+    """Returns the paths of all opened FILE.py and of the local modules that they have imported."""
     paths = [path for file in _files.values() for path in (file.path, *file.neighbours.values())]
     return list(dict.fromkeys(paths))
 
 
 def open_file(path: Path) -> None:
-    """Read a file, by its resolved path. If it has changed, what was built of it is released."""
+    """Reads the file at the resolved `path`. If it has changed, drops its module and data sets."""
     source = path.read_bytes()
     with _lock:
         if path in _files and _files[path].source == source:
@@ -80,8 +80,10 @@ def open_file(path: Path) -> None:
 
 
 def new_key(path: Path, name: str, owner: object) -> str:
-    """What a NAME of an opened file is built under. A command runs the file and builds each NAME
-    once. Outside a command each `owner` gets its own data set, for as long as it lives.
+    """Returns the cache key under which the data set `name` of an opened file is built.
+
+    Within a command, the file is executed once and each NAME is built once. Outside a command, each
+    `owner` gets its own data set, which lives as long as the owner.
     """
     command = scope.current()
     with _lock:
@@ -120,7 +122,7 @@ def _load(file: _File) -> ModuleType:
     _forget_namesakes(file)
     known = set(sys.modules)
     package = import_package(file.path, file.root)
-    if not package:  # as a package of its own, for `from . import neighbour`
+    if not package:  # load the file as its own package, so that `from . import neighbour` works
         return _execute(file, file.private_name, [str(file.path.parent)])
     name = package if file.path.stem == "__init__" else f"{package}.{file.path.stem}"
     if name in known or "." in file.path.stem:
@@ -155,8 +157,9 @@ def _drop_module(file: _File) -> None:
 
 
 def rewind(path: Path, name: str) -> None:
-    """Call it before NAME is built. The file's generators return to the states that they had before
-    its first build, so that every copy of the data set draws the same split from them.
+    """Resets the file's random generators to their states before the first build of `name`.
+
+    Call this before every build, so that all copies of the data set draw the same random split.
     """
     file = _files[path]
     if name not in file.restorers:
@@ -168,11 +171,11 @@ def rewind(path: Path, name: str) -> None:
 
 
 def build(path: Path, name: str, builder: Callable[[], Any]) -> Any:
-    """The result of `builder` for a key of an opened file, which is kept until it is released."""
+    """Returns `builder()`, cached under the key `name` of an opened file until it is released."""
     with _lock:
         file = _files[path]
         if name not in file.built:
-            draws_from_own_generator(path)  # in the items of the file's other data sets
+            draws_from_own_generator(path)  # first record any draws by the file's other data sets
             before = set(file.handles)
             file.built[name] = builder()
             file.builders[name] = builder
@@ -188,7 +191,7 @@ def build(path: Path, name: str, builder: Callable[[], Any]) -> Any:
 
 
 def built_of(path: Path) -> dict[str, Any]:
-    """Where this process keeps the data sets of an opened file, by their keys."""
+    """Returns this process's cache {key: data set} for an opened file."""
     return _files[path].built
 
 
@@ -199,8 +202,11 @@ def lock() -> AbstractContextManager[bool]:
 
 @contextmanager
 def running(path: Path, where: str, seed: int) -> Iterator[None]:
-    """A block with code of an opened file: it can import its neighbours, and draws the same random
-    numbers in every process. Any exception becomes a ValueError with `where`, its file and line.
+    """Context manager for running the code of an opened file.
+
+    In the block, the file can import its local modules, and the global generators are seeded with
+    `seed`, so every process draws the same numbers. Any exception is re-raised as a ValueError that
+    names `where` and the user's file and line.
     """
     folders = [str(folder) for folder in _files[path].folders]
     with _lock, _seeded(seed), _noting_handles(_files[path]):
@@ -209,7 +215,7 @@ def running(path: Path, where: str, seed: int) -> Iterator[None]:
         _inside.depth = getattr(_inside, "depth", 0) + 1
         try:
             yield
-        except (Exception, SystemExit) as error:  # the latter: argparse at the top of the file
+        except (Exception, SystemExit) as error:  # SystemExit: from module-level argparse
             reason = _describe(error, path) + name_clash(error, path)
             raise ValueError(f"{where}: {reason}") from error
         finally:
@@ -228,7 +234,7 @@ def reseed(seed: int) -> None:
 
 
 def _is_training_thread() -> bool:
-    """Other threads leave PyTorch's generator alone, as the training draws from it meanwhile."""
+    """Other threads must not seed PyTorch's generator, because training is drawing from it."""
     command = scope.current()
     return scope.is_main_thread() or bool(command and command.thread == threading.get_ident())
 
@@ -259,7 +265,7 @@ def _note_neighbours(file: _File, imported: set[str]) -> None:
 
 
 def _forget_namesakes(new: _File) -> None:
-    """Let a file import its own `utils`, though a file of another folder has imported one."""
+    """Unloads other files' local modules, such as `utils`, that would shadow those of `new`."""
     for file in _files.values():
         for name, path in file.neighbours.items():
             top = name.partition(".")[0]
@@ -270,7 +276,7 @@ def _forget_namesakes(new: _File) -> None:
 
 
 def _describe(error: BaseException, path: Path) -> str:
-    """An exception in one line, with the last place in the user's files that it passed."""
+    """Formats an exception as one line, with the innermost location in the user's files."""
     text = " ".join(f"{type(error).__name__}: {error}".split())
     if isinstance(error, SyntaxError):
         return f"{error.filename}:{error.lineno}: SyntaxError: {error.msg}"
@@ -287,14 +293,14 @@ def _describe(error: BaseException, path: Path) -> str:
 
 
 def _handles() -> set[object]:
-    """This process's open files and threads, except the thread that any progress bar leaves."""
+    """Returns this process's open files and threads, except tqdm's monitor thread."""
     threads = [thread for thread in threading.enumerate() if not isinstance(thread, TMonitor)]
     return {*system.open_files(), *threads}
 
 
 @contextmanager
 def _noting_handles(file: _File) -> Iterator[None]:
-    if get_worker_info() is not None:  # it starts no workers itself
+    if get_worker_info() is not None:  # a worker starts no workers, so it need not track handles
         yield
         return
     before = _handles()
@@ -322,7 +328,7 @@ def _generators_of(file: _File) -> dict[int, str]:
 
 
 def draws_from_own_generator(path: Path) -> bool:
-    """Whether reading an item of an opened file has made or advanced a generator that it keeps."""
+    """Whether reading an item has created or advanced one of the file's own random generators."""
     file = _files[path]
     if not file.has_drawn:
         file.has_drawn = not _generators_of(file).items() <= file.generators.items()
@@ -335,13 +341,15 @@ def is_built_by_each_worker(path: Path) -> bool:
 
 
 def forks_are_costly() -> bool:
-    """Whether starting workers would make this process or them build a data set again."""
+    """Whether starting workers would force a data set to be rebuilt, here or in the workers."""
     return any(file.was_released or _holds_handles(file) for file in _files.values())
 
 
 def prepare_workers() -> None:
-    """Call it before workers are forked. A data set that opens its files when it is first read is
-    replaced by an unread one, which they can share.
+    """Prepares the data sets for forking. Call this before starting workers.
+
+    A data set that opens its files on the first read is replaced by a fresh, unread copy, which the
+    workers can share.
     """
     with _lock:
         for file in _files.values():
@@ -352,10 +360,10 @@ def prepare_workers() -> None:
 
 
 def _release_file(file: _File) -> bool:
-    """Drop as much of a file's objects as it takes to close its handles. False: it has none."""
-    for name in file.built.keys() - file.builders.keys():  # the last item may have opened them
+    """Drops a file's objects until its handles are closed. Returns False if it held no handles."""
+    for name in file.built.keys() - file.builders.keys():  # the cached last item may hold handles
         file.built.pop(name, None)
-    draws_from_own_generator(file.path)  # sets `has_drawn` while the data sets are there
+    draws_from_own_generator(file.path)  # sets `has_drawn` while the data sets still exist
     if not _holds_handles(file):
         return False
     file.built.clear()
@@ -369,7 +377,7 @@ def _release_file(file: _File) -> bool:
 
 
 def _release() -> None:
-    """Before any fork, also that of a user's own DataLoader."""
+    """Closes the data sets' handles before every fork, including a user's own DataLoader's."""
     if getattr(_inside, "depth", 0):  # the user's code starts processes of its own
         return
     with _lock:
@@ -378,11 +386,13 @@ def _release() -> None:
 
 
 def _start_child() -> None:
-    """After a fork, have the inherited generators reseeded at the first read. For a released data
-    set that is the second: its first read opens its files, and may draw a seeded split.
+    """Runs in the child after a fork. Schedules the reseeding of the inherited generators.
+
+    They are reseeded at the first read, or at the second for a released data set: its first read
+    reopens its files and may draw a seeded split.
     """
     global _lock
-    _lock = threading.RLock()  # the thread that may hold it does not exist here
+    _lock = threading.RLock()  # the old lock may be held by a thread that the child does not have
     if getattr(_inside, "depth", 0):
         return
     for file in _files.values():

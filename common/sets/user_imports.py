@@ -1,4 +1,4 @@
-"""Where the file of a user's data set lies in its project, so that it imports as it does there."""
+"""Locates a user's data set file in its project, so that its imports work as they do there."""
 
 import re
 import sys
@@ -21,8 +21,9 @@ def import_folders(path: Path) -> list[Path]:
 
 
 def project_root(path: Path, source: bytes) -> Path:
-    """The folder that the file's dotted name starts from. Below the working folder, a package
-    needs no __init__.py.
+    """Returns the folder that the file's dotted module name is relative to.
+
+    Packages below the working folder need no __init__.py.
     """
     above = _above_package(path)
     levels = [len(dots) for dots in re.findall(rb"^\s*from\s+(\.+)", source, re.MULTILINE)]
@@ -51,7 +52,7 @@ def import_package(path: Path, root: Path) -> str:
         if root / top not in [Path(folder).resolve() for folder in folders]:  # the name is taken
             return ""
         import_module(name)
-    except (Exception, SystemExit) as error:  # the file may need nothing of what failed
+    except (Exception, SystemExit) as error:  # the file may not need the part that failed
         tell_once(f"{path} is loaded without its package because `import {name}` fails: {error!r}")
         return ""
     return name
@@ -66,7 +67,7 @@ def _import_from(root: Path, name: str) -> None:
 
 
 def name_clash(error: BaseException, path: Path) -> str:
-    """Advice to append to an error that arose as one of our packages hides the user's; or ""."""
+    """Returns advice if `error` may come from one of our packages shadowing the user's, else ""."""
     name = ""
     if isinstance(error, ImportError):
         name = error.name or ""

@@ -1,20 +1,20 @@
-"""A user's own data set, named as FILE.py:NAME where the path of a data set may stand.
+"""A user's own data set, specified as FILE.py:NAME wherever a data set path is accepted.
 
-NAME is a map-style data set, or a class or function that gives one without arguments. Only a
-command line, a config file or a caller names one: stored weights and runs never do.
+NAME is a map-style data set, or a class or function that returns one when called without arguments.
+It is only taken from a command line, a config file or a caller, never from stored weights or runs.
 
 Imports: the file is loaded as part of its package, and can import from its own folder and from the
 working folder. `common` and the trainer's folder, such as `moge`, are this repository's packages.
 If you have your own `common`, import it relatively.
 
-Random choices: train.py seeds the global generators of `random`, NumPy and PyTorch for each sample,
-so choices differ between visits and still resume exactly. In validation, evaluation and your own
-loop, an item is the same every time. A class with a generator of its own gets a warning. For
-workers, see user_code.py.
+Randomness: train.py seeds the global generators of `random`, NumPy and PyTorch for each sample, so
+an item's random choices differ each time it is sampled, and a run still resumes exactly. In
+validation, evaluation and your own loop, an item is the same every time. A class with its own
+generator triggers a warning. For workers, see user_code.py.
 
-Checks: four items are compared between ranks and workers, and a difference gets a warning. So does
-a training item with the image or the `path` of an item of the validation class. It is compared with
-up to 256 of those, or as many as can be read in 5 s.
+Checks: four items are compared between ranks and workers, and any difference triggers a warning. So
+does a training item with the same image or `path` as an item of the validation class. That check
+covers up to 256 validation items, or as many as can be read in 5 s.
 """
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -35,14 +35,15 @@ from .item import Form, Item, Mistake
 from .vocabulary import misnamed_keys
 
 T = TypeVar("T")
-_PROBED = 4  # items that are read when a set is opened
+_PROBED = 4  # number of items that are read when a set is opened
 _MAP_STYLE = "a map-style data set, with __len__ and __getitem__"
-_as_in_0_10: set[Path] = set()  # the files of a resumed run's classes, see `set_run_mode`
+_as_in_0_10: set[Path] = set()  # class files of a run resumed from 0.10, see `set_run_mode`
 
 
 def set_run_mode(mode: str, options: Iterable[object]) -> None:
-    """Tell the classes among a run's option values its `Record.class_mode`, before they are opened.
-    In a copy of 0.10's train.py nothing else does.
+    """Applies a run's `Record.class_mode` to the FILE.py:NAME values in `options`.
+
+    Call this before the classes are opened. A copy of 0.10's train.py sets the mode nowhere else.
     """
     _as_in_0_10.clear()
     for value in options if mode == "0.10" else ():
@@ -51,7 +52,7 @@ def set_run_mode(mode: str, options: Iterable[object]) -> None:
 
 
 class Numbers(Sequence[str]):
-    """The names "0", "1", ... of so many items, made when they are asked for."""
+    """A lazy sequence of the item names "0", "1", ..., of length `count`."""
 
     def __init__(self, count: int) -> None:
         self.numbers = range(count)
@@ -73,8 +74,10 @@ class Numbers(Sequence[str]):
 
 
 class UserSet:
-    """The items of FILE.py:NAME. It holds none of the user's objects, so it can be forked and
-    pickled. Every fault is a ValueError or an OSError of one line that names the class.
+    """Reads the items of a user's data set FILE.py:NAME.
+
+    It holds none of the user's objects, so it can be forked and pickled. Every error is raised as a
+    one-line ValueError or OSError that names the class.
     """
 
     def __init__(self, path: str | Path) -> None:
@@ -91,11 +94,11 @@ class UserSet:
         self._key = user_code.new_key(self.file, self.name, self)
         self._count = self._build()[1]
         self.names = Numbers(self._count)
-        self.further: dict[str, Form] = {}  # the further keys that `probe` has seen
-        self.always: set[str] = set()  # those that every probed item has
-        self.understood: set[str] = set()  # those that the reader uses, too
-        self.added: set[str] = set()  # those that the reader adds
-        self.warnings: list[str] = []  # of `probe`, which has printed them
+        self.further: dict[str, Form] = {}  # the extra keys that `probe` has seen
+        self.always: set[str] = set()  # extra keys that every probed item has
+        self.understood: set[str] = set()  # extra keys that the reader also uses
+        self.added: set[str] = set()  # extra keys that the reader adds
+        self.warnings: list[str] = []  # warnings that `probe` has already printed
         self.mode = "0.10" if self.file in _as_in_0_10 else "fixed"  # see `Record.class_mode`
         self._probed: list[Item] | None = None
 
@@ -106,23 +109,24 @@ class UserSet:
         return self.path
 
     def __setstate__(self, state: dict[str, Any]) -> None:  # in a spawned worker
-        vars(self).update(understood=set(), added=set(), warnings=[], mode="fixed")  # not in 0.10
-        self._key = state["name"]  # not up to 0.14
+        # Defaults for the attributes that pickles from version 0.10 lack
+        vars(self).update(understood=set(), added=set(), warnings=[], mode="fixed")
+        self._key = state["name"]  # pickles up to version 0.14 have no `_key`
         vars(self).update(state)
         user_code.open_file(self.file)
 
     def where(self, index: int) -> str:
-        """What messages and the log call an item."""
+        """Returns the item's name for messages and the log: FILE.py:NAME[index]."""
         return f"{self.path}[{index}]"
 
     def item(self, index: int) -> Item:
-        """An item that is a dict."""
+        """Reads item `index`, which must be a dict."""
         with self._reading(index) as raw:
             values = _values_of(raw)
         return self._as_item(values, self.where(index))
 
     def frame_count(self, index: int) -> int:
-        """The length of an item that is a sequence of frames."""
+        """Returns the number of frames in item `index`, which must be a sequence of frames."""
         with self._reading(index) as raw:
             count = len(raw) if _is_sequence(raw) else None
         if count is None:
@@ -130,7 +134,7 @@ class UserSet:
         return count
 
     def frames(self, index: int, numbers: Iterable[int]) -> list[Item]:
-        """These frames of an item that is a sequence of dicts. The others are not read."""
+        """Reads only the frames `numbers` of item `index`, which must be a sequence of dicts."""
         numbers = [int(number) for number in numbers]
         frames = {}
         with self._reading(index) as raw:
@@ -142,7 +146,7 @@ class UserSet:
         return [self._as_item(frames[n], f"{self.where(index)}[{n}]") for n in numbers]
 
     def peek(self, index: int, frames: int = 1) -> list[Item]:
-        """An item, read afresh, or so many of its frames; [] if it cannot be read."""
+        """Reads item `index` uncached, or up to `frames` of its frames; [] if that fails."""
         user_code.built_of(self.file).pop(f"{self._key}[]", None)
         try:
             with self._reading(index) as raw:
@@ -158,9 +162,11 @@ class UserSet:
         return _spread(len(self), _PROBED)
 
     def probe(self, read: Callable[[int], T], keys: Collection[str] = ()) -> list[T]:
-        """`read` of a few items from all over the set, so that mistakes show before the first step.
-        An item that cannot be read is left to the training, which replaces it, unless all fail.
-        keys: the reader's own that are easily misnamed, see vocabulary.py.
+        """Calls `read` on a few evenly spaced items, so that mistakes show before the first step.
+
+        Returns the results. Unreadable items are skipped, since training replaces them, but if all
+        items fail the first error is raised.
+        keys: the reader's keys that are easily misnamed, see vocabulary.py.
         """
         results = []
         errors = []
@@ -198,14 +204,14 @@ class UserSet:
 
     @contextmanager
     def _reading(self, index: int) -> Iterator[Any]:
-        """A block with an item as the user's code gives it, which may be read lazily."""
+        """Yields the raw item `index` inside `user_code.running`, since it may load lazily."""
         dataset, count = self._build()
         if count != self._count:
             fault = f"has {count} items now, and had {self._count} when it was opened"
             raise ValueError(f"{self} {fault}: it must be the same every time it is built")
         seed = visits.seed_for(int(index))
         with user_code.running(self.file, self.where(index), seed):
-            # The last sequence is kept, as its frames are asked for one by one; not after an error
+            # Cache the last sequence, whose frames are requested one by one. An error drops it
             built = user_code.built_of(self.file)
             last, raw = built.pop(f"{self._key}[]", (None, None))
             if last != (index, seed):
@@ -231,7 +237,7 @@ class UserSet:
 
     def _build(self) -> tuple[Any, int]:
         """The user's data set in this process, and its length."""
-        builder = object.__new__(UserSet)  # not this object, whose end releases the data set
+        builder = object.__new__(UserSet)  # not `self`, which must be freed to release the data set
         vars(builder).update(path=self.path, file=self.file, name=self.name)
         return user_code.build(self.file, self._key, builder._create)
 
@@ -251,7 +257,10 @@ class UserSet:
         return dataset, self._length_of(dataset)
 
     def _how_to_call(self, call: str) -> str:
-        """A config passes no arguments, because it could then call any function with any values."""
+        """Returns advice on wrapping `call` in a function without arguments.
+
+        A config cannot pass arguments, because it could then call any function with any values.
+        """
         path = self.path.removesuffix(self.name)
         return f"add `def my_set(): return {call}` to the file, and use {path}my_set"
 
@@ -294,7 +303,7 @@ def _spread(length: int, count: int) -> list[int]:
 def _required_arguments(function: Any) -> list[str]:
     try:
         parameters = signature(function).parameters.values()
-    except (TypeError, ValueError):  # it is written in C
+    except (TypeError, ValueError):  # a function written in C has no signature
         return []
     named = [it for it in parameters if it.kind not in (it.VAR_POSITIONAL, it.VAR_KEYWORD)]
     return [it.name for it in named if it.default is it.empty]
@@ -309,7 +318,7 @@ def _is_sequence(value: Any) -> bool:
 
 
 def _values_of(raw: Any) -> Any:
-    """A mapping as a dict, with lazy arrays read, as those of HDF5 are. All else as it is."""
+    """Converts a mapping to a dict and loads its lazy arrays (as in HDF5). Leaves others as is."""
     if not isinstance(raw, Mapping):
         return raw
     return {str(key): Item.loaded(value) for key, value in raw.items()}

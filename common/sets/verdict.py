@@ -1,17 +1,18 @@
-"""When the data check stops a run and when it only warns: one rule for all five systems.
+"""The rule, shared by all five systems, for when the data check stops a run or only warns.
 
-A run is stopped only on proof:
+A run is stopped only if a fault is proven, which takes three conditions:
 
 1. the labels as given fit badly, on enough labelled points,
-2. one named other reading of the same files fits well, and
-3. further scenes, drawn after the first suspicion, show the same fault with the same remedy.
+2. a specific alternative interpretation (a "reading") of the same files fits well, and
+3. extra scenes, sampled after the first suspected fault, show the same fault with the same remedy.
 
-Any other fault is a warning that names the scenes and gives no order, and so is an exception inside
-the check. Each system's formats/agreement.py does the measuring.
+Any other fault gives a warning that names the scenes but does not tell the user to change a
+setting. An exception inside the check also gives a warning. The measurements are made by each
+system's formats/agreement.py.
 
 A scene does not count if it gives too little evidence: darkness, textureless surfaces, few labels,
-no motion, thin objects. If `convert` finds proof, it keeps its output and exits with code 1.
-eval.py never refuses or corrects a published benchmark: --benchmark, stereo's --dataset, pi3's
+no motion, thin objects. If `convert` proves a fault, it keeps its output and exits with code 1.
+eval.py never rejects or corrects a published benchmark: --benchmark, stereo's --dataset, pi3's
 --kind other than `folder`, the sets of moge/configs/eval.json, and the released TAP-Vid files.
 """
 
@@ -26,12 +27,12 @@ from ..runtime.bars import phase
 from ..runtime.errors import caught
 from ..runtime.words import plural
 
-BAD = 0.5  # labels fit badly if less than this share of the points agrees with them,
-GOOD = 0.8  # and well from this share on
-POINTS = 25  # labelled points that a share needs to count as evidence
-SCENES = 8  # drawn at first, and again after a suspicion
-MOST = 0.75  # share of the scenes with evidence that must show the same fault
-NAMED = 5  # scenes that a warning lists for each fault
+BAD = 0.5  # labels fit badly if less than this fraction of the points agrees with them
+GOOD = 0.8  # labels fit well if at least this fraction agrees
+POINTS = 25  # minimum number of labelled points for such a fraction to count as evidence
+SCENES = 8  # number of scenes sampled at first, and again after a suspected fault
+MOST = 0.75  # fraction of the scenes with evidence that must show the same fault
+NAMED = 5  # maximum number of scenes that a warning names for each fault
 NUMBER = re.compile(r"\d+\.?\d*")
 
 
@@ -48,7 +49,7 @@ class Finding(NamedTuple):
     picture: np.ndarray | None = None  # (H, W, 3) uint8, for `tools/data.py check`
 
     def describe(self, order: bool = False) -> str:
-        """The fault and its setting. order: tell the user to apply it."""
+        """Formats the fault and its setting. order: phrase the setting as an instruction."""
         if not self.setting:
             return self.fault
         if order:
@@ -56,16 +57,19 @@ class Finding(NamedTuple):
         return f"{self.fault}; the labels agree better with {self.setting}"
 
 
-Examine = Callable[[list[int]], list[Finding]]  # the findings for the scenes with these numbers
+Examine = Callable[[list[int]], list[Finding]]  # maps scene indices to their findings
 
 
 def proves(given: float, other: float, points: int) -> bool:
-    """Conditions 1 and 2, from the shares of `points` that fit as given and in another reading."""
+    """Tests conditions 1 and 2 of the module docstring.
+
+    given, other: the fractions of `points` that fit the labels as given and in another reading.
+    """
     return bool(points >= POINTS and given < BAD and other >= GOOD)
 
 
 def guard(name: str, examine: Callable[..., Finding], *arguments: object) -> Finding:
-    """`examine(*arguments)` under the scene's name. An exception becomes the finding's error."""
+    """Returns `examine(*arguments)` with its name set to `name`. Stores exceptions in `error`."""
     try:
         return examine(*arguments)._replace(name=name)
     except Exception as error:
@@ -73,8 +77,10 @@ def guard(name: str, examine: Callable[..., Finding], *arguments: object) -> Fin
 
 
 def pooled(whole: Finding, singles: list[Finding]) -> list[Finding]:
-    """Findings for scenes that were measured together, which shows smaller faults, and one by one.
-    A fault of the whole counts for each scene, unless enough single ones are bad to account for it.
+    """Combines a joint finding for several scenes (`whole`) with the per-scene ones (`singles`).
+
+    The joint measurement detects smaller faults. Its fault is assigned to every scene, unless it is
+    unproven and at least a quarter of the scenes have faults of their own that can explain it.
     """
     bad = sum(bool(single.fault) for single in singles)
     if whole.proven or whole.error or (whole.fault and 4 * bad < len(singles)):
@@ -83,8 +89,10 @@ def pooled(whole: Finding, singles: list[Finding]) -> list[Finding]:
 
 
 def sample(count: int, examine: Examine, scenes: int = SCENES, run: int = 1) -> dict[int, Finding]:
-    """{number: finding} of some of `count` scenes, one from each part of the set, and of as many
-    again after a suspicion. run: take that many neighbours each time. All ranks draw the same.
+    """Examines a stratified sample of the `count` scenes and returns {index: finding}.
+
+    Draws `scenes` scenes and, if any shows a fault, another max(`scenes`, SCENES). All ranks draw
+    the same ones. run: the number of consecutive scenes taken per draw.
     """
     rng = np.random.default_rng(0)
     remaining = np.arange(0, count, run)
@@ -101,7 +109,7 @@ def sample(count: int, examine: Examine, scenes: int = SCENES, run: int = 1) -> 
 
 
 def extent(checked: int, count: int) -> str:
-    """Words to append to a result that is not of all `count` scenes."""
+    """Returns a suffix such as " (8 of 100 checked)", or "" if all `count` scenes were checked."""
     return f" ({checked} of {count} checked)" if checked < count else ""
 
 
@@ -115,7 +123,7 @@ def are_alike(one: Finding, other: Finding) -> bool:
 
 
 def groups(findings: Iterable[Finding]) -> list[list[Finding]]:
-    """The findings with a fault, grouped by it, the largest group first."""
+    """Groups the findings that have a fault by that fault, largest group first."""
     found: list[list[Finding]] = []
     for finding in findings:
         if not finding.fault:
@@ -138,8 +146,10 @@ def proof(findings: Collection[Finding]) -> list[Finding]:
 
 
 def decide(findings: Collection[Finding], way_out: str) -> list[str]:
-    """Warnings for the log, or ValueError on proof. way_out: how to run anyway, for the error.
-    Without one nothing is refused and no setting is suggested, as befits a published benchmark.
+    """Returns warnings for the log, or raises ValueError if a fault is proven.
+
+    way_out: text for the error message on how to run anyway. If it is empty, as for a published
+    benchmark, nothing is raised and no setting is suggested.
     """
     alike = proof(findings)
     if alike and way_out:
@@ -155,7 +165,10 @@ def decide(findings: Collection[Finding], way_out: str) -> list[str]:
 
 
 def after_converting(findings: Collection[Finding]) -> list[str]:
-    """The rule for `convert`, whose output is written: a proven fault, or else print warnings."""
+    """Like `decide`, for `convert`, which has already written its output.
+
+    Returns [error message] if a fault is proven. Otherwise prints the warnings and returns [].
+    """
     try:
         warnings = decide(findings, "the files were written anyway")
     except ValueError as proven:

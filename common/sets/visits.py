@@ -1,5 +1,7 @@
-"""A visit is the reading of one training sample. During a visit, the random choices of a user's
-class depend on the run's seed and the sample's position; at other times only on the item's index.
+"""Seeds the random choices of a user's data set class.
+
+A "visit" is the reading of one training sample. During a visit, the choices depend on the run's
+seed and the sample's position. At other times they depend only on the item's index.
 """
 
 import hashlib
@@ -18,12 +20,12 @@ class _Visit(NamedTuple):
     items: list[Item]
 
 
-_current: ContextVar[_Visit | None] = ContextVar("visit", default=None)  # of each thread
+_current: ContextVar[_Visit | None] = ContextVar("visit", default=None)  # one per thread
 
 
 @contextmanager
 def visit(seed: int, position: int, attempt: int) -> Iterator[list[Item]]:
-    """A block that reads one training sample. The list collects the items that it reads."""
+    """Context manager for reading one training sample. Yields a list of the items that are read."""
     items: list[Item] = []
     token = _current.set(_Visit(int(seed), int(position), attempt, items))
     try:
@@ -33,7 +35,7 @@ def visit(seed: int, position: int, attempt: int) -> Iterator[list[Item]]:
 
 
 def repeat(position: int) -> None:
-    """Let the rest of this visit make the choices of another position, whose sample it repeats."""
+    """Seeds the rest of this visit as for `position`, so that it repeats that position's sample."""
     current = _current.get()
     if current:
         _current.set(current._replace(position=int(position)))

@@ -1,5 +1,7 @@
-"""Extra keys of an item that were probably meant as one of ours. They only get a warning, because
-a key such as `mask` may also be the user's own label. docs/changing.md lists all keys.
+"""Detects extra keys in a user's item that are probably misnamed built-in keys.
+
+They only cause a warning, because a key such as `mask` may also be the user's own label.
+docs/changing.md lists all keys.
 """
 
 from collections.abc import Collection, Iterator
@@ -18,7 +20,7 @@ _OTHER_NAMES = {
 
 
 def misnamed_keys(item: Item, keys: Collection[str]) -> Iterator[str]:
-    """A warning for each extra key that resembles one of `keys`, unless the item has that too."""
+    """Yields a warning for each extra key that resembles one of `keys` that the item lacks."""
     for key in item.forms or ():
         if key in keys or key in item.understood:
             continue

@@ -1,4 +1,7 @@
-"""Failures of torch.compile as lines in a run's log. The regions: FOLDER/training/compiling.py."""
+"""Reports torch.compile failures as short log lines.
+
+Each trainer defines its compiled regions in FOLDER/training/compiling.py.
+"""
 
 import logging
 from collections.abc import Callable
@@ -13,23 +16,23 @@ _LIMIT = "torch._dynamo hit config."  # how Dynamo's warning about too many grap
 
 
 def can_compile(tell: Callable[[str], None]) -> bool:
-    """Whether these versions of PyTorch and Python can. If not, `tell` gets the reason."""
+    """Whether torch.compile works with this PyTorch and Python. If not, `tell` gets the reason."""
     if torch.__version__ < "2.6":
         tell(f"compile: not used, it requires PyTorch 2.6 or newer, found {torch.__version__}")
         return False
     try:
         torch.compile(backend="eager")
-    except RuntimeError as error:  # a Python that is newer than PyTorch
+    except RuntimeError as error:  # this Python version is too new for this PyTorch
         tell(f"compile: not used, {error}")
         return False
     return True
 
 
 def report_failures(tell: Callable[[str], None]) -> None:
-    """For the rest of the command, a region runs eagerly if it fails to compile or needs too many
-    graphs. `tell` gets one line for each reason, in place of Dynamo's warning and traceback.
+    """Makes regions fall back to eager mode if they fail to compile or recompile too often.
 
-    This does not hold for regions with `fullgraph=True`, which raise an exception.
+    This lasts until the command ends. `tell` is called with one line per reason, in place of
+    Dynamo's warning and traceback. Regions with `fullgraph=True` still raise an exception.
     """
     import torch._dynamo  # takes a second
     import torch._functorch.config
@@ -46,7 +49,7 @@ def report_failures(tell: Callable[[str], None]) -> None:
 
 
 class _Report(logging.Filter):
-    """Takes Dynamo's warnings about falling back out of its log, and tells each reason once."""
+    """Removes Dynamo's fallback warnings from its log, and reports each reason once."""
 
     def __init__(self, tell: Callable[[str], None]):
         super().__init__()
@@ -70,9 +73,11 @@ class _Report(logging.Filter):
 
 
 def _keep_earlier_graphs(error: Any) -> None:
-    """Have Dynamo treat the failed region as it does at the limit of graphs: keep those it has, and
-    compile no more. By default it drops them, so that checkpointing recomputes with other code than
-    the forward pass ran, and it tries every function that the region calls.
+    """Makes Dynamo keep a failed region's existing graphs, and compile no more for it.
+
+    Dynamo does the same at the recompile limit. By default it drops the graphs after a failure, so
+    activation checkpointing recomputes with different code than the forward pass ran. It also tries
+    to compile every function that the region calls.
     """
     if hasattr(error, "frame_exec_strategy"):  # not in older versions of PyTorch
         from torch._dynamo.types import FrameAction, FrameExecStrategy
@@ -81,13 +86,16 @@ def _keep_earlier_graphs(error: Any) -> None:
 
 
 def _describe_error(error: BaseException) -> str:
-    cause = getattr(error, "inner_exception", error)  # the back end's own
+    cause = getattr(error, "inner_exception", error)  # the back end's original exception
     reason = " ".join(str(cause).partition("\n\n")[0].split())
     return f"compile: not used where it fails, {type(cause).__name__}: {reason[:300]}"
 
 
 def _describe_limit(warning: str) -> str:
-    """warning: "... (8)", then "function: 'forward' (FILE:LINE)", then the last reason."""
+    """Shortens Dynamo's warning about the recompile limit to one line.
+
+    The lines of `warning` are "... (8)", "function: 'forward' (FILE:LINE)", and the last reason.
+    """
     first, function, *_ = warning.splitlines()
     limit = first.rpartition("(")[2].rstrip(")")
     name, _, place = function.partition(": ")[2].partition(" (")

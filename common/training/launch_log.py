@@ -1,4 +1,4 @@
-"""What a launch logs about itself. Never its environment variables, which may hold secrets."""
+"""Log lines that describe a launch. They omit environment variables, which may hold secrets."""
 
 import platform
 import subprocess
@@ -17,7 +17,7 @@ _GIT_WAIT = 20  # seconds
 
 
 def describe(hosts: list[str]) -> list[str]:
-    """The first lines of a launch in log.txt. hosts: that of each rank."""
+    """Returns the first lines that a launch writes to log.txt. hosts: each rank's host name."""
     hosts = list(dict.fromkeys(hosts))
     parts = [f"trainers3d {__version__}", _commit(ROOT), f"Python {platform.python_version()}"]
     parts.append(f"PyTorch {torch.__version__}")
@@ -28,8 +28,8 @@ def describe(hosts: list[str]) -> list[str]:
 
 
 def _commit(folder: Path) -> str:
-    """The commit of the repository around a folder, and whether tracked files differ from it."""
-    if is_library(folder):  # a repository around the environment is not this code's
+    """Describes the git commit of the repository with `folder`, and whether it is modified."""
+    if is_library(folder):  # installed package: an enclosing repository would be another project's
         return "no git commit"
     words = ["git", "--no-optional-locks", "status", "--porcelain=v2", "--branch", "-uno"]
     try:

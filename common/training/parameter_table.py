@@ -10,13 +10,16 @@ from ..scoring.history import aligned
 from ..weights import matches
 from ..zoo.origins import UNTRAINED, Parts, Rate, origins_of
 
-# Where frozen, these affect no output: most exist only so that the published files load
+# Frozen parameters with these names affect no output. Most only exist so that published files load
 _UNUSED = ("*.lora_[AB]", "*.mask_token", "*.reference_rho", "stem_4", "context_zqr_convs")
 _UNUSED += ("cnet.down", "cnet.norm")
 
 
 def describe_parts(model: nn.Module, optimizer: Optimizer, parts: Parts, steps: int) -> list[str]:
-    """Lines for the log: a row for each part, or several if its weights or rates differ."""
+    """Returns the lines of the table, with one row per part of the model.
+
+    A part gets several rows if its parameters differ in origin or learning rate.
+    """
     rates: dict[Tensor, str] = {}
     for group in optimizer.param_groups:
         trained = [weight for weight in group["params"] if weight.requires_grad]
@@ -49,7 +52,7 @@ def describe_parts(model: nn.Module, optimizer: Optimizer, parts: Parts, steps: 
 
 
 def summarize(optimizer: Optimizer, parts: Parts, steps: int) -> str:
-    """The table in a few words, for the screen."""
+    """Returns a short summary for the console: trainable parameters and peak learning rate."""
     groups = optimizer.param_groups
     count = sum(it.numel() for group in groups for it in group["params"] if it.requires_grad)
     size = f"{count / 1e6:.2f}M" if count >= 100_000 else f"{count:,}"

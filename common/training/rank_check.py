@@ -5,8 +5,9 @@ Paths and the options in `_MAY_DIFFER` may differ. Of the data, the names and th
 samples are compared, not their content. Initial weights may differ by rounding, and entirely with
 per-rank seeds.
 
-The ranks exchange one digest of their notes. Only if those differ do they exchange the notes, to
-find the cause. All ranks call these functions alike, and all raise the same ValueError.
+Each rank describes its setup in a dict, its "notes". The ranks first exchange only a digest of it.
+If the digests differ, they exchange the full notes to find the cause. All ranks must call these
+functions in the same way, and all raise the same ValueError.
 """
 
 import hashlib
@@ -28,14 +29,14 @@ from ..resume.decision import PATHS
 from ..resume.record import OptionKinds
 from ..weights import matches
 
-Names = Collection[str] | Collection[bytes]  # of the samples of a data set
+Names = Collection[str] | Collection[bytes]  # the sample names of a data set
 
-# Options that suit a rank to its machine, or that only the first rank uses
+# Options that depend on a rank's machine, or that only rank 0 uses
 _MAY_DIFFER = ("workers", "timeout", "remote_cache*", "compile", "cuda_graphs", "checkpointing")
 _MAY_DIFFER += ("model.msda", "workspace", "name", "keep_last", "keep_every", "local_rank")
 _PATHS = (*PATHS, "init", "checkpoint", "val.keep", "val.pictures", "*_list", "*scenes")
-_CHUNK = 4096  # names for each digest
-_ROUNDING = 1e-5  # of a tensor's largest value: processors round random weights differently
+_CHUNK = 4096  # sample names per digest
+_ROUNDING = 1e-5  # tolerance, relative to a tensor's maximum: CPUs round random weights differently
 
 
 class _Rank(NamedTuple):
@@ -48,8 +49,9 @@ class _Rank(NamedTuple):
 
 
 def compare_commands(cfg: config.Config, kinds: OptionKinds, code: source.Code) -> list[str]:
-    """Compare code and options, which decide what collectives follow: so this is the first one.
-    Returns the host of each rank.
+    """Compares the code and options of all ranks. Returns each rank's host name.
+
+    This must be the first collective, because code and options determine which collectives follow.
     """
     if dist.world_size() == 1:
         return [socket.gethostname()]
@@ -68,7 +70,7 @@ def compare_inputs(
     sets: Mapping[str, Names],
     weights: Mapping[str, Tensor],
 ) -> None:
-    """Compare the data and the weights; only the weights' shapes where the seeds differ."""
+    """Compares the data and weights of all ranks; only the weights' shapes if the seeds differ."""
     if dist.world_size() == 1:
         return
     whole = {name: value for name, value in weights.items() if _is_whole(value)}
@@ -87,8 +89,10 @@ def compare_inputs(
 
 
 def check_workspace(workspace: Path, launch: dict[str, Any] | None, hosts: list[str]) -> str | None:
-    """A warning if some rank does not see the launch that the first one has added to the workspace.
-    launch: its line there; None if it could not be written.
+    """Returns a warning if the workspace is not on a file system that all ranks share, else None.
+
+    launch: the entry that rank 0 has added to launches.jsonl, which every rank looks for; None if
+    it could not be written.
     """
     launch = dist.gather(launch)[0]
     is_seen = launch is None or dist.is_main() or _has_launch(workspace, launch)
@@ -105,16 +109,16 @@ def check_workspace(workspace: Path, launch: dict[str, Any] | None, hosts: list[
 def _has_launch(workspace: Path, launch: dict[str, Any]) -> bool:
     for folder in reversed((workspace.absolute() / source.LAUNCHES).parents[:4]):
         with suppress(OSError), os.scandir(folder):
-            pass  # NFS remembers that a name was missing, until its folder is opened
+            pass  # NFS caches that a file is missing until its folder is opened
     return any(launch.items() <= each.items() for each in source.launches_of(workspace))
 
 
 def _exchange(notes: dict[str, Any]) -> tuple[list[str], list[tuple[_Rank, _Rank]]]:
-    """The host of each rank; and the first rank paired with each one that has other notes."""
+    """Returns each rank's host name, and a pair (rank 0, other rank) per differing set of notes."""
     digest = hashlib.sha256(json.dumps(notes, sort_keys=True).encode()).hexdigest()
     answers = dist.gather((socket.gethostname(), digest))
     for number, answer in enumerate(answers):
-        if not isinstance(answer, tuple):  # versions up to 0.9 begin with the last step
+        if not isinstance(answer, tuple):  # versions up to 0.9 gather the last step first
             fault = f"rank {number} runs an earlier version than {socket.gethostname()}"
             raise ValueError(f"{fault} (rank {dist.rank()}): use the same code on all nodes")
     hosts = [host for host, _ in answers]
@@ -128,7 +132,7 @@ def _exchange(notes: dict[str, Any]) -> tuple[list[str], list[tuple[_Rank, _Rank
 
 
 def _differing(first: _Rank, other: _Rank, part: str) -> list[str]:
-    """The keys at which a part of their notes differs."""
+    """Returns the keys at which `notes[part]` differs between the two ranks."""
     mine, theirs = first.notes[part], other.notes[part]
     return [key for key in mine | theirs if mine.get(key) != theirs.get(key)]
 
@@ -137,7 +141,10 @@ def _differing(first: _Rank, other: _Rank, part: str) -> list[str]:
 
 
 def _compare_code(first: _Rank, other: _Rank) -> None:
-    """A file that only one of them has is not used, or else the file that imports it differs."""
+    """Raises ValueError if a source file that both ranks have differs.
+
+    A file that only one rank has is ignored: either it is unused, or the file importing it differs.
+    """
     shared = first.notes["code"].keys() & other.notes["code"].keys()
     names = [name for name in _differing(first, other, "code") if name in shared]
     if names:
@@ -148,7 +155,11 @@ def _compare_code(first: _Rank, other: _Rank) -> None:
 
 
 def _compare_data_code(first: _Rank, other: _Rank) -> None:
-    """By content, as a file may have another name; and one rank may have imported more so far."""
+    """Raises ValueError if each rank has a data set source file that the other one lacks.
+
+    Files are matched by content, as their names may differ. Extra files on only one rank are fine,
+    as that rank may have imported more so far.
+    """
     mine, theirs = first.notes["code"], other.notes["code"]
     only_mine = [name for name in mine if mine[name] not in theirs.values()]
     only_theirs = [name for name in theirs if theirs[name] not in mine.values()]
@@ -162,8 +173,9 @@ def _compare_data_code(first: _Rank, other: _Rank) -> None:
 
 
 def _options(cfg: config.Config, kinds: OptionKinds) -> dict[str, list[str]]:
-    """{dotted key: [its value, what that means on any machine]} of the options that must agree.
-    They are taken as typed and read, so a program may derive its own from the rank.
+    """Returns {dotted key: [value, machine-independent value]} for the options that must agree.
+
+    It uses the values as parsed, so a program may afterwards derive its own values from the rank.
     """
     parsed = cfg.as_parsed if isinstance(cfg, config.Config) else None
     plain = json.loads(json.dumps(parsed or cfg))
@@ -176,8 +188,9 @@ def _options(cfg: config.Config, kinds: OptionKinds) -> dict[str, list[str]]:
 
 
 def _meaning(value: Any, may_be_path: bool) -> str:
-    """A value without the spelling of a path. Words such as `base` and `off` stay, and so does the
-    end of FILE.py:NAME or RUN:STEP.
+    """Returns a machine-independent form of `value`, with placeholders for paths and URLs.
+
+    Keywords such as `base` and `off` are kept, and so is the suffix of FILE.py:NAME or RUN:STEP.
     """
     if isinstance(value, list):
         return str([_meaning(item, may_be_path) for item in value])
@@ -260,7 +273,7 @@ def _compare_shapes(first: _Rank, other: _Rank) -> None:
 
 
 def _compare_values(pairs: list[tuple[_Rank, _Rank]], weights: Mapping[str, Tensor]) -> None:
-    """Where the bits differ, see whether that is more than rounding."""
+    """Raises ValueError if tensors with different checksums differ by more than rounding error."""
     names = [name for first, other in pairs for name in _differing(first, other, "sums")]
     for name in dict.fromkeys(names):
         mine = weights[name].detach().to("cpu", torch.float32).nan_to_num()

@@ -1,8 +1,10 @@
-"""Data of the kind that a model's weights were trained on, beside new data: to score on both
-(`val.keep`), and to mix some into the training (`data.replay`), so that nothing is forgotten.
+"""Replay against forgetting: data like that on which the initial weights were trained.
 
-Generated scenes are kept in the user's cache folder, for all runs. A workspace records which ones
-it uses, so that an edit of `synth` does not change the data of its run.
+A run can validate on such data alongside the new data (`val.keep`), and mix some of it into the
+training batches (`data.replay`).
+
+Generated scenes are stored in the user's cache folder and shared by all runs. A workspace records
+which scenes it uses, so that editing `synth` does not change the data of an existing run.
 """
 
 import hashlib
@@ -23,18 +25,19 @@ from ..files.lines import home
 from ..log import Logger
 from ..runtime.system import lock_file
 
-# In the folder above: `synth` in a checkout, `trainers3d.synth` in the installed package
+# The package next to common/: `synth` in a checkout, `trainers3d.synth` when installed
 SYNTH = __name__.removesuffix("common.training.replay") + "synth"
-STREAM = -2  # of random numbers, which no sample has
+STREAM = -2  # ID of the random stream that selects replay samples; no sample uses this ID
 _WITHOUT = "--data.replay 0 --val.keep off"
-Open = Callable[[Path, bool], Any]  # opens a folder, given whether its scenes are generated
+Open = Callable[[Path, bool], Any]  # (folder, whether its scenes are generated) -> data set
 
 
 def with_replay(
     read: Callable[..., dict], cfg: Any, log: Logger, system: str, options: str, open_other: Open
 ) -> Callable[..., dict]:
-    """`read` of a data set, with the share `data.replay` of samples from that of another one.
-    options: of `python -m synth SYSTEM`, where that is generated.
+    """Wraps a data set's `read` so that the fraction `data.replay` of samples is replay data.
+
+    options: the arguments for `python -m synth SYSTEM`, used if the replay data is generated.
     """
     share = cfg.data.replay
     if not 0 <= share <= 1:
@@ -56,7 +59,7 @@ def with_replay(
 def with_named_replay(
     dataset: Any, cfg: Any, log: Logger, system: str, options: str, open_other: Open
 ) -> Callable[..., dict]:
-    """`with_replay` of a data set, with samples that are `named` as "own" or "replay"."""
+    """Like `with_replay`, but uses `named` to label each sample's "set" as "own" or "replay"."""
 
     def open_named(folder: Path, generated: bool) -> SimpleNamespace:
         return SimpleNamespace(read=named(open_other(folder, generated), "replay"))
@@ -65,14 +68,15 @@ def with_named_replay(
 
 
 def named(dataset: Any, set_name: str = "") -> Callable[..., dict]:
-    """`dataset.read`, whose samples have the "path" and the "set" that the log names them by. A
-    data set whose samples are arrays alone gives the path by `path_of(key, attempt)`.
+    """Wraps `dataset.read` to add the keys "path" and "set", which identify a sample in the log.
+
+    A data set whose samples contain only arrays supplies the path with `path_of(key, attempt)`.
     """
     in_set = {"set": set_name} if set_name else {}
 
     def read(key: int | tuple[int, ...], attempt: int = 0) -> dict:
         path = f"at position {key}"
-        with suppress(Exception):  # it may have none, or inherit one that does not fit its `read`
+        with suppress(Exception):  # `path_of` may be missing, or inherited and unsuited to `read`
             path = dataset.path_of(key, attempt)
         return {"path": path, **in_set, **dataset.read(key, attempt)}
 
@@ -80,7 +84,7 @@ def named(dataset: Any, set_name: str = "") -> Callable[..., dict]:
 
 
 def reference_set(cfg: Any, log: Logger, system: str, options: str, open_set: Open) -> Any:
-    """The samples that `val.keep` means, None for none. options: as of `with_replay`."""
+    """Returns the reference samples that `val.keep` selects, or None. options: see with_replay."""
     source = cfg.val.keep
     if source == "auto":
         source = "generated" if "small" in (cfg.init, cfg.get("init_section")) else "off"
@@ -93,7 +97,10 @@ def reference_set(cfg: Any, log: Logger, system: str, options: str, open_set: Op
 def _find(
     source: str, in_workspace: Path, log: Logger, purpose: str, system: str, options: str
 ) -> Path | None:
-    """`folder_of`, in the cache. A workspace of version 0.11 or earlier keeps its own scenes."""
+    """Like `folder_of`, but keeps generated scenes in the user's cache folder.
+
+    A workspace of version 0.11 or earlier keeps using its own scenes, in `in_workspace`.
+    """
     if source != "generated" or (in_workspace / "done").exists() or not util.find_spec(SYNTH):
         return folder_of(source, in_workspace, log, purpose, system, options)
     record = log.folder / "source" / f"{in_workspace.name}_scenes.json"
@@ -114,7 +121,10 @@ def _find(
 
 
 def _used_before(record: Path, log: Logger, purpose: str, options: str) -> str | None:
-    """The name of the cache folder that the workspace has used. Version 0.12 only logged it."""
+    """Returns the name of the cache folder that this workspace used before, or None.
+
+    Version 0.12 wrote no `record` file, so log.txt is the fallback.
+    """
     with suppress(OSError, ValueError):
         return json.loads(record.read_text(encoding="utf-8")).get(options)
     with suppress(OSError):
@@ -125,7 +135,7 @@ def _used_before(record: Path, log: Logger, purpose: str, options: str) -> str |
 
 
 def _digest(options: str) -> str:
-    """Of what decides the scenes: the options, and the code of `synth`."""
+    """Hashes everything that determines the generated scenes: `options` and the code of `synth`."""
     digest = hashlib.sha256(options.encode())
     synth = util.find_spec(SYNTH)
     for file in sorted(Path(synth.origin).parent.glob("*.py")) if synth and synth.origin else ():
@@ -136,7 +146,11 @@ def _digest(options: str) -> str:
 def folder_of(
     source: str, folder: Path, log: Logger, purpose: str, system: str, options: str
 ) -> Path | None:
-    """The folder that an option names; "generated": scenes that `synth`, if there, writes once."""
+    """Returns the data folder for `source`, the value of an option.
+
+    For "generated", that is `folder`, into which `synth` writes the scenes on first use. Returns
+    None if `synth` is needed but missing.
+    """
     if source != "generated":
         return Path(source)
     if util.find_spec(SYNTH) is None:
@@ -152,12 +166,12 @@ def folder_of(
             raise OSError(f"cannot generate scenes in {folder} ({error}): {remedy}") from None
 
     dist.first(write)
-    dist.first(write, on_each_machine=True)  # for those that do not see the first one's folder
+    dist.first(write, on_each_machine=True)  # for machines that do not share rank 0's folder
     return folder
 
 
 def _generate(folder: Path, log: Logger, system: str, options: str) -> None:
-    """Write the scenes that are missing: `synth` keeps those of an interrupted attempt."""
+    """Generates the missing scenes. `synth` keeps the scenes of an interrupted attempt."""
     done = folder / "done"
     if done.exists():
         return
@@ -171,7 +185,7 @@ def _generate(folder: Path, log: Logger, system: str, options: str) -> None:
 
 @contextmanager
 def _locked(folder: Path, say: Callable[[str], None]) -> Iterator[None]:
-    """A block for one process at a time. The lock ends with its process."""
+    """Holds an inter-process lock on `folder`. The lock is released if the process dies."""
     folder.parent.mkdir(parents=True, exist_ok=True)
     with open(folder.with_name(f".{folder.name}.lock"), "a", encoding="utf-8") as file:
         for attempt in count():
@@ -182,7 +196,7 @@ def _locked(folder: Path, say: Callable[[str], None]) -> Iterator[None]:
                 if attempt == 0:
                     say("waiting for another run to finish generating the scenes")
                 time.sleep(0.2)
-            except OSError as error:  # no locks on this file system; each scene is atomic
+            except OSError as error:  # no locks on this file system; scenes are written atomically
                 say(f"WARNING: {folder} is not locked: {error}")
                 break
         yield

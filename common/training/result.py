@@ -1,4 +1,4 @@
-"""The last lines of a run: its resulting weights, and the command that runs them."""
+"""The last log lines of a run: the path of the final weights, and the command to run inference."""
 
 from pathlib import Path
 
@@ -9,14 +9,16 @@ from ..scoring.history import has_no_gain, label
 from ..state import TrainState
 from ..zoo.find import find_checkpoint, find_weights
 
-# What contains the folders: "trainers3d." in the installed package, "" in a checkout
+# The parent package of the trainers: "trainers3d." when installed, "" in a checkout
 _PACKAGE = __name__.removesuffix("common.training.result")
 _UNCHANGED = "initial weights, unchanged"
 
 
 def log_result(state: TrainState, script: str, inputs: str) -> None:
-    """Name the weights that the workspace stands for, unless the run was interrupted.
-    script: the path of train.py. inputs: placeholders for those of the infer.py beside it.
+    """Logs the run's resulting weights and the next command, unless the run was interrupted.
+
+    script: the path of train.py.
+    inputs: placeholders for the input arguments of the infer.py in the same folder.
     """
     log = state.log
     folder = log.folder / "checkpoint"
@@ -47,7 +49,7 @@ def _describe(weights: Path) -> str:
 
 
 def _infer_command(folder: Path) -> str:
-    """The words that start a folder's infer.py from the working directory."""
+    """Returns the command that starts the infer.py in `folder` from the working directory."""
     if _PACKAGE:
         return f"python -m {_PACKAGE}{folder.name}.infer"
     if folder.is_relative_to(Path.cwd()):

@@ -9,8 +9,8 @@ from torch import Tensor, nn
 
 from .. import dist
 
-STEPS = 5  # a single batch may lack the ground truth for a head
-_COUNTED = 20  # first steps, of which most must have a gradient
+STEPS = 5  # steps to wait before warning, as a single batch may lack the ground truth for a head
+_COUNTED = 20  # warn if most of this many first steps have no gradient at all
 _NO_LOSS = (
     "the losses are 0 or constant: set a weight above 0 in `loss`, and verify with `tools/data.py "
     "check` that the data has valid ground truth"
@@ -18,15 +18,16 @@ _NO_LOSS = (
 
 
 class UnusedHeads:
-    """Names the trainable parts whose gradient is zero in each of a run's first steps: children of
-    the model, and deeper modules whose name ends with `head`. The host waits for the device only
-    until every part has had a gradient, usually in the first step.
+    """Warns about trainable parts whose gradient is zero in all of a run's first steps.
 
-    Also warns if most of the first steps have no gradient at all. These are counted on the device,
-    and read once.
+    Parts are the model's children, and deeper modules whose name ends with `head`. The check
+    synchronizes with the device only until every part has had a gradient, usually in step one.
 
-    optional: patterns of parts that may go without a gradient for some steps.
-    why_dropped: reason and remedy, for a training that drops batches: see `check`.
+    Also warns if most of the first steps have no gradient at all. Those steps are counted on the
+    device, and the count is read once.
+
+    optional: patterns of parts that may have no gradient for some steps.
+    why_dropped: the reason and remedy to print if the trainer drops most batches, see `check`.
     """
 
     def __init__(
@@ -48,9 +49,9 @@ class UnusedHeads:
                 self.parts[name] = module
 
     def check(self, finished: bool, dropped: Tensor | None = None) -> None:
-        """Look at the gradients of the step just made. All ranks call it.
+        """Checks the gradients of the step that just finished. All ranks must call this.
 
-        dropped: the share () of this rank's batches that were left out of the gradient.
+        dropped: a scalar tensor, the fraction of this rank's batches left out of the gradient.
         """
         self._empty.add(dropped)
         self._check_parts(finished)
@@ -68,7 +69,7 @@ class UnusedHeads:
         # DistributedDataParallel fails in the next step for a part that is outside the graph
         detached = any(not gradients(part) for part in self.parts.values())
         if self.parts and (finished or detached or self.steps == STEPS):
-            if not self._empty.judge():  # which would be the reason
+            if not self._empty.judge():  # steps without any gradient would explain it already
                 self.say(
                     f"WARNING: {', '.join(self.parts)} received no gradient so far: add a term to "
                     "`loss`, give it a weight above 0, or use data with ground truth for it. If it "
@@ -84,7 +85,7 @@ class _EmptySteps:
         self._model = model
         self._say = say
         self._why_dropped = why_dropped
-        self._steps: list[Tensor] = []  # of each: the size of its gradient, its dropped share
+        self._steps: list[Tensor] = []  # per step: (gradient L1 norm, fraction of dropped batches)
         self._is_open = True
 
     @property
@@ -102,7 +103,10 @@ class _EmptySteps:
         )
 
     def judge(self) -> bool:
-        """Warn if most steps so far had no gradient, and return that. Waits for the device."""
+        """Warns and returns True if most steps or batches so far had no gradient.
+
+        This synchronizes with the device.
+        """
         if not self._steps:
             return False
         ranks = torch.tensor(dist.gather(torch.stack(self._steps).tolist()))
@@ -126,7 +130,7 @@ class _EmptySteps:
 
 
 def gradients(part: nn.Module) -> list[Tensor]:
-    """Those of a module's parameters; of split ones this rank's share."""
+    """Returns the gradients of a module's parameters; with FSDP, this rank's shards of them."""
     found: list[Any] = [value.grad for value in part.parameters() if value.grad is not None]
     return [grad.to_local() if dist.is_split(grad) else grad for grad in found]
 

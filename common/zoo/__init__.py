@@ -1,3 +1,4 @@
 """Pretrained weights: finding, downloading, describing and adapting them.
-Of the other subfolders, it imports runtime/, files/ and options/.
+
+This package depends on runtime/, files/ and options/, and on no other subfolder.
 """

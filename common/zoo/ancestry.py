@@ -1,8 +1,8 @@
-"""Which included model some weights descend from.
+"""Detects which included model a set of weights was fine-tuned from.
 
-The values themselves tell, so this also works for copies, conversions, and the results of plain.py
-and of earlier versions. Fine-tuning leaves nearly every tensor strongly correlated with the one
-that it started from.
+Fine-tuning leaves nearly every tensor strongly correlated with its initial value. The test uses
+only these values, so it also works for copies, conversions, and weights from plain.py or from
+earlier versions.
 """
 
 from collections.abc import Callable
@@ -17,16 +17,20 @@ from ..weights import read_tensors
 from . import hub, lora
 from .find import find_weights
 
-_RELATED = 0.7  # correlation that two thirds of the tensors must reach; own.yaml leaves 0.99
+# The correlation that two thirds of the tensors must reach. Fine-tuning with own.yaml gives 0.99
+_RELATED = 0.7
 
 
 def ancestor_of(name: str, folder: Path, find: Callable[[str], Path] = find_weights) -> str:
-    """Returns small, base or none. folder: of the included models. find: the file of a name."""
+    """Returns the included model that the weights `name` derive from: "small", "base" or "none".
+
+    folder: holds the included models. find: resolves a name to a file.
+    """
     if hub.is_name(name) and name.startswith(tuple(pickled.PUBLISHED)):
         return "none"  # without a download
     try:
         weights, _ = read_tensors(find(name))
-    except (OSError, ValueError):  # a published network's short name; or the run will report it
+    except (OSError, ValueError):  # a published network's short name, or an error reported later
         return "none"
     scores = {"none": _RELATED}
     for included in INCLUDED:
@@ -40,7 +44,7 @@ def _similarity(weights: dict[str, Tensor], path: Path) -> float:
     included, about = read_tensors(path)
     correlations = []
     for name, value in included.items():
-        is_public = name.startswith(about.get("encoder", ()))  # other networks have it too
+        is_public = name.startswith(about.get("encoder", ()))  # other networks share this encoder
         is_learned = name.endswith(("weight", "bias")) and not lora.is_factor(name)
         if is_public or not is_learned or value.min() == value.max():
             continue

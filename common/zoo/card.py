@@ -16,7 +16,7 @@ from . import licences
 from .licences import UNKNOWN, Origin
 from .provenance import Provenance, is_unchanged, origins_in
 
-# A note that begins so replaces the official code's commands, and all other notes on it
+# A note with this prefix replaces the card's loading instructions and notes for the official code
 CANNOT_LOAD = "WARNING: the official code cannot load these weights"
 _SETS = {"own": "validation", "reference": "reference"}
 _DATA_TERMS = (
@@ -26,19 +26,21 @@ _DATA_TERMS = (
 
 
 class System(NamedTuple):
-    """What a card says about one of the five."""
+    """The model card's description of one of the five systems."""
 
     folder: str
     title: str
     task: str
     pipeline_tag: str  # one of Hugging Face's tasks
-    code: str  # address of the official code
-    measures: Sequence[Any] = ()  # that its runs validate with: see scoring/history.py
+    code: str  # URL of the official code
+    measures: Sequence[Any] = ()  # validation metrics: see scoring/history.py
 
 
 def text(system: System, provenance: Provenance, loading: str, notes: Sequence[str]) -> str:
-    """loading: a block of Markdown that loads OWNER/NAME in the official code. notes: the lines of
-    convert.py about that code.
+    """Returns the model card as Markdown.
+
+    loading: a Markdown block that shows how to load OWNER/NAME in the official code.
+    notes: convert.py's notes on the official code.
     """
     origins = origins_in(provenance)
     metadata: dict[str, Any] = licences.strictest(origins)
@@ -77,7 +79,7 @@ def code(language: str, *lines: str) -> str:
 
 
 def licence_line(origins: Sequence[Origin]) -> str:
-    """What follows from the licences of the origins."""
+    """Returns a summary of the licence terms that `origins` impose on the weights."""
     named = [origin["license"] for origin in origins if "license" in origin]
     if not named:
         return "No licence has been chosen. The initial weights impose none, so the author decides."
@@ -109,7 +111,10 @@ def _origin_line(origin: Origin) -> str:
 
 
 def _title_and_factor(key: str, measures: Sequence[Any]) -> tuple[str, float]:
-    """Of a stored score: a measure, that of one set as SET/NAME, or one that a user added."""
+    """Returns the display title and scale factor of a stored score.
+
+    key: a metric name, SET/NAME for one data set's metric, or the name of a user-defined metric.
+    """
     for it in measures:
         if f"/{key}".endswith(f"/{it.name}"):
             return key.removesuffix(it.name).replace("/", ": ") + it.heading, it.factor

@@ -1,6 +1,4 @@
-"""What the folders' tools/convert.py share: the command line, the folder to upload, and LoRA
-factors in files of their own.
-"""
+"""Shared code of each system's tools/convert.py: CLI, upload folder and LoRA adapter files."""
 
 import argparse
 import json
@@ -27,12 +25,13 @@ _SETTINGS = ("config", "model_config", "inference")
 def parse(
     doc: str | None, file_of: Callable[[str], str | Path], output: str, is_folder: bool = False
 ) -> argparse.Namespace:
-    """The arguments of a tools/convert.py. file_of: what names such as `small` stand for.
-    is_folder: any output may be a folder, and the script checks it. With --lora_only the factors
-    are written here, and the script ends.
+    """Parses the arguments of a tools/convert.py. With --lora_only, writes the adapter and exits.
 
-    Added to the arguments: `to_folder`, whether the output ends in a slash or is a folder already;
-    and, unless `is_folder`, `provenance`: see `provenance_of`.
+    file_of: resolves names such as `small` to weights.
+    is_folder: any output may be a folder, so the calling script checks the output itself.
+
+    Adds two attributes to the result: `to_folder`, whether the output ends in a slash or is an
+    existing folder; and, unless `is_folder`, `provenance` (see `provenance_of`).
     """
     options = parser(doc)
     add = options.add_argument
@@ -63,7 +62,7 @@ def parse(
 def provenance_of(
     args: argparse.Namespace, file_of: Callable[[str], str | Path]
 ) -> provenance.Provenance:
-    """That of the result. Weights on Hugging Face must have been downloaded."""
+    """Returns the output's provenance. Weights on Hugging Face must already be downloaded."""
     found = provenance.of_weights(args.input, file_of)
     if args.lora and not args.lora_only:
         factors = provenance.of_weights(find_weights(args.lora), file_of)
@@ -72,7 +71,7 @@ def provenance_of(
 
 
 def read(args: argparse.Namespace) -> tuple[dict[str, Tensor], dict]:
-    """What `read_weights` finds in the input, with the factors of `--lora` merged."""
+    """Returns (weights, metadata) of `--input`, with the `--lora` adapter merged in."""
     weights, about = read_weights(args.input)
     about.pop("provenance", None)
     if found := getattr(args, "provenance", None):
@@ -88,8 +87,9 @@ def read(args: argparse.Namespace) -> tuple[dict[str, Tensor], dict]:
 
 @contextmanager
 def writing(args: argparse.Namespace, name: str, *others: str) -> Iterator[Path]:
-    """Yields the path to write the weights to: the output itself, or the file `name` of a folder.
-    others: the folder's further files, which the block writes beside it.
+    """Yields the path to write the weights to: `--output`, or the file `name` for a folder output.
+
+    others: the other files that the block writes next to the weights.
     """
     if not args.to_folder:
         yield args.output
@@ -108,7 +108,7 @@ def writing(args: argparse.Namespace, name: str, *others: str) -> Iterator[Path]
 
 
 def refuse_run(folder: Path) -> None:
-    """ValueError for a folder with checkpoints, which its name stands for."""
+    """Raises ValueError if `folder` holds a run's checkpoints, since its name refers to those."""
     if find_checkpoint(folder) or find_best(folder):
         raise ValueError(f"{folder} contains a run's checkpoints: choose another folder")
 
@@ -131,7 +131,7 @@ def finish(
     text = licences.text_of(origins)
     _write_text(args.output / licences.FILE, "licence", text)
     print(card.licence_line(origins))
-    if licences.text_in(args.output) == text:  # else the user has added one
+    if licences.text_in(args.output) == text:  # otherwise the user has added a licence file
         for origin in licences.without_text(origins):
             link = f" ({origin['license_link']})" if "license_link" in origin else ""
             remedy = f"add a copy to {args.output} as a LICENSE file before you share it"
@@ -141,14 +141,17 @@ def finish(
 
 
 def warn_if_unchanged(args: argparse.Namespace) -> None:
-    """A run that did not improve keeps its initial weights as the best ones."""
+    """Warns if the exported weights are a run's step 0, which stays best if nothing improves."""
     if provenance.is_unchanged(args.provenance):
         fault = f"{args.output} contains the run's initial weights (step 0), unchanged by training"
         print(f"WARNING: {fault}: train again, or export a later step with -i RUN:STEP")
 
 
 def _write_text(path: Path, name: str, text: str) -> None:
-    """Write a file, or remove it for no text, unless it was edited or is not this script's."""
+    """Writes `text` to `path`, or deletes the file if `text` is empty.
+
+    Keeps a file that was edited or that this script did not write.
+    """
     outputs = Outputs(path.parent, "convert.py")
     item = Item(name, [path.name])
     if not text:
@@ -162,12 +165,12 @@ def _write_text(path: Path, name: str, text: str) -> None:
 
 
 def changed_config(path: Path) -> dict:
-    """The model's arguments, if a file of LoRA factors also has new parts; else {}."""
+    """Returns the model arguments stored in a LoRA adapter that adds new layers; else {}."""
     return read_tensors(find_weights(path))[1]["config"].get("model", {})
 
 
 def add_factors(weights: dict[str, Tensor], path: Path) -> dict[str, Tensor]:
-    """Plain weights with the LoRA factors of a file merged into them."""
+    """Returns `weights` with the LoRA adapter at `path` merged in."""
     factors, about = read_tensors(find_weights(path))
     norms = about.get("config", {}).get("norms")
     if norms is None:
@@ -184,12 +187,14 @@ def add_factors(weights: dict[str, Tensor], path: Path) -> dict[str, Tensor]:
 def write_factors(
     name: str | Path, path: Path, origin: provenance.Provenance | None = None
 ) -> None:
-    """Write a checkpoint's LoRA factors in 16 bits, with the norms that `add_factors` compares, and
-    any layers that the run has added to its initial weights. origin: stored with them.
+    """Exports the LoRA factors of the checkpoint `name` to `path`, in float16.
+
+    Also stores the norms of the base weights, which `add_factors` verifies, and any layers that the
+    run added to the network. origin: the provenance to store in the metadata.
     """
     weights, about = read_tensors(find_weights(name))
     whole = about.get("trained_whole", [])
-    # With their buffers
+    # Select the new layers by name prefix, to include their buffers
     layers = tuple(key.removesuffix("weight") for key in whole)
     new = {key: value.clone() for key, value in weights.items() if key.startswith(layers)}
     factors = {}

@@ -1,15 +1,15 @@
-"""An image encoder by the name of its weights: which network it is, and loading it.
+"""Infers an image encoder's architecture from its weights, and loads them.
 
-A DINOv2 is a name on Hugging Face, a folder of `transformers`, or a file of the original repository
-or of timm. Its tensor shapes determine the architecture, and moge's `intermediate_layers` are
-spread evenly over its blocks. The number of heads comes from the config.json beside the weights;
-without one it is the width divided by 64, unless the config sets both under `model`.
+DINOv2 weights may be a Hugging Face name, a `transformers` folder, or a file from the original
+repository or timm. The tensor shapes determine the architecture, and moge's `intermediate_layers`
+are spread evenly over the blocks. The number of heads comes from the config.json next to the
+weights. Without that file it is the width / 64, unless the config sets both under `model`.
 
-timm adds DINOv3, EVA-02, and the image towers of CLIP and SigLIP. Name `timm/NAME`, a folder with
+timm adds DINOv3, EVA-02, and the image towers of CLIP and SigLIP. Pass `timm/NAME`, a folder with
 timm's config.json, or a file together with `model.encoder=timm/NAME` (in MoGe-2,
-`model.encoder.backbone`). Hierarchical networks, and those with a fixed input size, are refused.
-Image sizes and token counts stay as they are: the encoder rescales the image so that 14 x 14 pixels
-become one of its patches, and applies its own colour normalisation.
+`model.encoder.backbone`). Hierarchical networks and fixed-input-size networks are not supported.
+Image sizes and token counts do not change: the encoder rescales the image so that 14 x 14 pixels
+become one of its patches, and applies its own colour normalization.
 """
 
 import json
@@ -25,10 +25,10 @@ from ..weights import fit_weights, read_weights
 from . import hub
 from .pretrained import published_names
 
-WIDTHS = (384, 768, 1024, 1536)  # of the published DINOv2
-HEAD_WIDTH = 64  # in all of them
-DINOV2_OF_TIMM = re.compile(r"vit_\w+_patch14_(reg4_)?dinov2")  # these need no timm
-CLASSIFIER = ("head*", "fc_norm", "attn_pool")  # in timm's files
+WIDTHS = (384, 768, 1024, 1536)  # embedding widths of the published DINOv2 models
+HEAD_WIDTH = 64  # channels per attention head in all published DINOv2 models
+DINOV2_OF_TIMM = re.compile(r"vit_\w+_patch14_(reg4_)?dinov2")  # these load without timm
+CLASSIFIER = ("head*", "fc_norm", "attn_pool")  # classifier layers in timm's files
 
 
 def read_description(name: str | Path) -> dict[str, Any]:
@@ -49,8 +49,10 @@ def read_description(name: str | Path) -> dict[str, Any]:
 
 
 def timm_name(name: str | Path) -> str | None:
-    """`timm/NETWORK` for weights that need that package: timm's on Hugging Face, and those with
-    its config.json beside them. None for others.
+    """Returns `timm/NETWORK` if loading the weights `name` requires timm, else None.
+
+    This applies to timm's models on Hugging Face and to weights next to a timm config.json, except
+    DINOv2.
     """
     found = hub.NAME.fullmatch(str(name))
     if found and hub.is_name(name) and found["repo"].startswith("timm/"):
@@ -63,9 +65,10 @@ def timm_name(name: str | Path) -> str | None:
 def dinov2_sizes(
     name: str | Path, heads_of: dict[int, int], say: Callable[[str], None]
 ) -> dict[str, Any]:
-    """The arguments of `DINOv2` that its weights need. No tensor shows the number of heads: it is
-    that of config.json, else of `heads_of`, {width: heads} as the user has set them, else as
-    published.
+    """Returns the `DINOv2` constructor arguments that match the weights `name`.
+
+    Tensor shapes do not reveal the number of heads. It comes from config.json, else from the user's
+    `heads_of` ({width: heads}), else it is width / HEAD_WIDTH as in the published models.
     """
     weights = published_names(read_weights(name)[0])
     gated = "blocks.0.mlp.w12.weight" in weights
@@ -76,7 +79,7 @@ def dinov2_sizes(
     if patch != 14:
         raise ValueError(f"{name} has patch size {patch}, not 14: use the timm version, timm/NAME")
     about = read_description(name)
-    if about.get("hidden_size") != width:  # of something else in the folder
+    if about.get("hidden_size") != width:  # the config.json describes another model
         about = {}
     usual = max(1, width // HEAD_WIDTH)
     heads = about.get("num_attention_heads") or heads_of.get(width) or usual

@@ -1,4 +1,4 @@
-"""The file that a name of weights means; common/weights.py lists the kinds of names."""
+"""Resolves a weights name to a file. common/weights.py lists the accepted kinds of names."""
 
 import json
 from pathlib import Path
@@ -8,11 +8,11 @@ from ..files import pickled
 from ..files.disk import tell_once
 from . import hub
 
-FORMER = ("best_aj.pt", "best_delta.pt", "best_oa.pt", "best_loss.pt")  # names of best.pt
+FORMER = ("best_aj.pt", "best_delta.pt", "best_oa.pt", "best_loss.pt")  # former names of best.pt
 
 
 def find_weights(name: str | Path) -> Path:
-    """The file that a name means. FileNotFoundError or ValueError where there is none."""
+    """Returns the weights file for `name`, or raises FileNotFoundError or ValueError."""
     path = Path(name)
     if path.is_file() and path.name != "latest.pt":
         return path
@@ -26,7 +26,7 @@ def find_weights(name: str | Path) -> Path:
     best = find_best(path)
     if best and not (found and list(scores_of(best)) == ["0"]):
         return best
-    for file in ("model.pt", *hub.OTHER_FILES):  # of plain.py, or of convert.py
+    for file in ("model.pt", *hub.OTHER_FILES):  # written by plain.py or convert.py
         if found is None and (path / file).is_file():
             return path / file
     if hub.is_name(name):
@@ -48,14 +48,14 @@ def find_weights(name: str | Path) -> Path:
 
 
 def _warn_of_run(folder: Path, loaded: str) -> None:
-    """Warn if an exported file hides the weights of a training in the same folder."""
+    """Warns if the exported file `loaded` shadows the weights of a run in the same folder."""
     if find_checkpoint(folder) or (folder / "model.pt").is_file():
         remedy = f"to load those, pass their file or move {loaded}"
         tell_once(f"WARNING: {folder}: loading {loaded}, not the weights trained there: {remedy}")
 
 
 def find_best(run: Path) -> Path | None:
-    """The best weights in a run's folder, perhaps those of its start; None where there are none."""
+    """Returns the path of a run's best.pt, which may hold its initial weights; None if missing."""
     paths = (run / "checkpoint" / "best.pt", run / "best.pt")
     return next(filter(Path.is_file, paths), None)
 
@@ -70,7 +70,7 @@ def scores_of(best: Path) -> dict[str, dict]:
 
 
 def find_checkpoint(name: str | Path) -> tuple[Path, str] | None:
-    """(folder, step or "latest") where a name means a checkpoint of ours; None elsewhere."""
+    """Returns (checkpoint folder, step or "latest") if `name` is a run's checkpoint, else None."""
     folder, _, step = str(name).rpartition(":")
     if not (step.isdigit() and Path(folder).is_dir()):
         folder, step = str(name), "latest"

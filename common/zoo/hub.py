@@ -1,10 +1,11 @@
-"""Weights on Hugging Face, wherever weights are named:
+"""Downloads weights from Hugging Face. Every option that names weights accepts:
 
-    owner/name                    the file with the weights of a model, see ALL_FILES
-    owner/name@revision           of a branch, a tag or a commit
-    owner/name/file               one of its files
-A file or folder of that name wins. huggingface_hub keeps what it fetches, and its variables count:
-HF_HOME, HF_TOKEN, HF_ENDPOINT for a mirror, HF_HUB_OFFLINE.
+    owner/name                    the model's weights file, see ALL_FILES
+    owner/name@revision           the same at a branch, a tag or a commit
+    owner/name/file               a specific file of the model
+
+A local file or folder of the same name takes precedence. huggingface_hub caches the downloads, and
+its environment variables apply: HF_HOME, HF_TOKEN, HF_ENDPOINT for a mirror, HF_HUB_OFFLINE.
 """
 
 import re
@@ -17,25 +18,26 @@ from ..files import pickled
 from ..files.disk import tell_once
 
 NAME = re.compile(r"(?P<repo>\w[\w.-]*/\w[\w.-]*)(@(?P<revision>[\w.-]+))?(/(?P<file>.+))?")
-NO_OWNERS = ("ckpts", "data", "outputs", "weights", "workspace")  # folders of our configs
+# Local folders that our configs use, never treated as Hugging Face owners
+NO_OWNERS = ("ckpts", "data", "outputs", "weights", "workspace")
 ENDINGS = (".bin", ".pt", ".pth", ".safetensors")
-# What models call their weights, the first one that is there counts
+# Usual names of a model's weights file, in order of preference
 FILES = ("model.safetensors", "model.pt", "pytorch_model.bin")
 OTHER_FILES = ("lbm.pt", "model_best_bp2.pth", "model.pth")  # of LBM and FoundationStereo
 ALL_FILES = (*FILES, *OTHER_FILES)
 
 
 class Network(NamedTuple):
-    """A published network. source: its name on Hugging Face, or the address of a page."""
+    """A published network. source: its Hugging Face name, or the URL of its download page."""
 
-    name: str  # a short one
+    name: str  # short name
     source: str
     size: str
-    terms: str  # of use
+    terms: str  # terms of use
 
 
 def source_of(name: str | Path, small: Path, networks: Sequence[Network]) -> str | Path:
-    """What `small`, `base` and the names of published networks stand for; other names stay."""
+    """Resolves `small`, `base` and published networks' short names. Other names pass through."""
     base = small.with_name("base.safetensors")
     if name == "small":
         return small
@@ -61,8 +63,11 @@ def is_name(name: str | Path) -> bool:
 
 
 def download(name: str | Path, files: Sequence[str] = FILES) -> Path:
-    """The file in the cache that a name means, or the first of `files` that the model has."""
-    # Half a second, which most commands do not need
+    """Downloads `name` into the Hugging Face cache and returns the file's path.
+
+    If `name` specifies no file, takes the first of `files` that is cached or that the model has.
+    """
+    # Imported lazily: it takes half a second, and most commands do not need it
     from huggingface_hub import errors, hf_hub_download, try_to_load_from_cache
 
     found = NAME.fullmatch(str(name))
@@ -77,7 +82,7 @@ def download(name: str | Path, files: Sequence[str] = FILES) -> Path:
         path = try_to_load_from_cache(repo, file, revision=found["revision"])
         return Path(path) if isinstance(path, str) else None
 
-    # Cached files first: behind a firewall the hub is given 10 s for these, but minutes for others
+    # Try cached files first: behind a firewall they time out after 10 s, the others after minutes
     names = [found["file"]] if found["file"] else sorted(files, key=lambda file: not cached(file))
     is_refused = lambda file: not pickled.may_download(repo, file, found["revision"])
     is_reached = True
@@ -91,7 +96,7 @@ def download(name: str | Path, files: Sequence[str] = FILES) -> Path:
             path = Path(hf_hub_download(repo, file, **options))
             pickled.trust(path)
             return path
-        except errors.LocalEntryNotFoundError as error:  # another one may be in the cache
+        except errors.LocalEntryNotFoundError as error:  # another of the files may be cached
             response = getattr(error.__cause__, "response", None)
             is_reached = getattr(response, "status_code", None) == 404  # a mirror lacks the file
         except errors.EntryNotFoundError:
@@ -120,7 +125,7 @@ def download(name: str | Path, files: Sequence[str] = FILES) -> Path:
 
 def find_cached(name: str, files: Sequence[str] = ALL_FILES) -> Path | None:
     """What `download` would return, if it is in the cache already."""
-    from huggingface_hub import try_to_load_from_cache  # half a second
+    from huggingface_hub import try_to_load_from_cache  # slow import: half a second
 
     found = NAME.fullmatch(name)
     if found is None:
@@ -134,8 +139,10 @@ def find_cached(name: str, files: Sequence[str] = ALL_FILES) -> Path | None:
 
 
 def fetch(network: Network, option: str) -> str:
-    """Download the weights that a training starts from, and print what they are. Returns their
-    name. option: the one that names other weights. FileNotFoundError where they cannot be had.
+    """Prints a description of a run's initial weights, downloads them, and returns their name.
+
+    Raises FileNotFoundError if the download fails.
+    option: the command-line option for passing other weights, named in the error message.
     """
     if dist.is_main():
         print(f"{network.name}: {network.source}, {network.size}; {network.terms}", flush=True)

@@ -11,19 +11,19 @@ import yaml
 from ..config import read_yaml
 from ..files.disk import decode_text
 
-# Weights that others come from. "name": in words. "repo": on Hugging Face. "remark". And, as in a
-# card, "license", "license_name" and "license_link"; without them the weights add no terms.
-# TEXT: the licence in full.
+# Describes ancestor weights. Keys: "name" (a description), "repo" (on Hugging Face), "remark", TEXT
+# (the full licence text), and the model card fields "license", "license_name" and "license_link".
+# Without these fields, the weights impose no terms.
 Origin = dict[str, str]
 
 UNKNOWN = "unknown"
 FIELDS = ("license", "license_name", "license_link")
 TEXT = "license_text"
-FILE = "LICENSE"  # where a folder to upload has it
+FILE = "LICENSE"  # the licence file in a folder to upload
 _FILES = re.compile(r"((?i:licen[cs]e|copying)|NOTICE|LICEN[CS]E[-_][\w-]+)(\.(md|txt|rst))?")
 _HEADER = re.compile(r"\s*---[ \t]*\n(.*?)^---[ \t]*$", re.DOTALL | re.MULTILINE)
-# The texts in licence_texts/, and how the names of the origins that they cover begin.
-# An MIT licence names its holder, so ours only covers our weights.
+# {licence with a text in licence_texts/: name prefix of the origins that this text covers}.
+# An MIT text names its copyright holder, so ours covers only the included weights.
 _COPIED = {"mit": "the included ", "apache-2.0": ""}
 # From the least restrictive to the most; see `_rank` for any other
 TITLES = {
@@ -66,7 +66,7 @@ FOUNDATION_STEREO: Origin = {
 
 
 def published(repo: str) -> Origin | None:
-    """A model on Hugging Face, if its terms are listed here."""
+    """Returns the Origin of a Hugging Face repository in `_PUBLISHED`, or None if not listed."""
     for pattern, terms in _PUBLISHED.items():
         if fnmatchcase(repo.lower(), pattern.lower()):
             return {"name": repo, "repo": repo} | terms
@@ -74,17 +74,23 @@ def published(repo: str) -> Origin | None:
 
 
 def of_folder(folder: Path) -> Origin:
-    """`of_card` for a folder of weights. A licence file without a card makes it UNKNOWN."""
+    """Returns the licence terms of a weights folder, from its model card (see `of_card`).
+
+    If the folder has a licence file but no card, the licence is UNKNOWN.
+    """
     if terms := of_card(folder / "README.md"):
         return terms
-    is_ours = folder.resolve() == Path(__file__).resolve().parents[2]  # which covers the code
+    # The LICENSE in the project's root covers the code, not weights stored there
+    is_ours = folder.resolve() == Path(__file__).resolve().parents[2]
     text = "" if is_ours else _their_text(folder)
     return {"license": UNKNOWN, TEXT: text} if text else {}
 
 
 def of_card(path: Path) -> Origin:
-    """The FIELDS of a model card, and the TEXT beside it. {} if there is no card; UNKNOWN if it
-    cannot be read or names no licence. Of several licences, the strictest counts.
+    """Returns the licence FIELDS of a model card, and as TEXT the licence files next to it.
+
+    Returns {} if there is no card. The licence is UNKNOWN if the card is unreadable or names none,
+    and the strictest one if it names several.
     """
     metadata = _metadata(path)
     if metadata is None:
@@ -95,7 +101,7 @@ def of_card(path: Path) -> Origin:
     names = [it.strip().lower() if isinstance(it, str) else UNKNOWN for it in entries]
     terms["license"] = max(names, key=_rank)
     is_address = terms.get("license_link", "").startswith(("https://", "http://"))
-    linked = "" if is_address else terms.pop("license_link", "")  # a file of that repository
+    linked = "" if is_address else terms.pop("license_link", "")  # a file in the repository
     if text := _their_text(path.parent, linked):
         terms[TEXT] = text
     return terms
@@ -117,14 +123,17 @@ def _metadata(path: Path) -> dict | None:
 
 
 def text_in(folder: Path, linked: str = "") -> str:
-    """The content of a folder's licence files. linked: the name of one more."""
+    """Returns the joined text of the licence files in `folder`. linked: an extra file's name."""
     is_licence = lambda path: _FILES.fullmatch(path.name) or path == folder / linked
     files = [path for path in sorted(folder.glob("*")) if is_licence(path) and path.is_file()]
     return "\n".join(decode_text(path.read_bytes(), path) for path in files)
 
 
 def _their_text(folder: Path, linked: str = "") -> str:
-    """`text_in` without the copies that `text_of` has added, which the ancestors bring again."""
+    """Like `text_in`, without the standard texts that `text_of` added.
+
+    The ancestors' origins add those again, so they would otherwise be duplicated.
+    """
     text = text_in(folder, linked)
     for licence in _COPIED:
         copy = re.escape(_copy_of(licence))
@@ -149,7 +158,7 @@ def text_of(origins: Sequence[Origin]) -> str:
 
 
 def without_text(origins: Sequence[Origin]) -> list[Origin]:
-    """The origins under a licence that no identifier stands for, and whose text is missing."""
+    """Returns the origins that have a custom licence ("other") whose text is missing."""
     found = {title(origin) for origin in origins if TEXT in origin}
     custom = {title(origin): origin for origin in origins if origin.get("license") == "other"}
     return [origin for name, origin in custom.items() if name not in found]
@@ -165,12 +174,16 @@ def strictest(origins: Sequence[Origin]) -> Origin:
 
 
 def _rank(licence: str) -> tuple[bool, int]:
-    """Those that may forbid commercial use come last; before and among them, the unlisted ones."""
+    """Sort key from least to most restrictive.
+
+    Licences that may forbid commercial use come last. Within both groups, licences that are not in
+    TITLES come after those that are.
+    """
     names = list(TITLES)
     place = names.index(licence) if licence in names else len(names)
     return licence == "other" or "-nc" in licence, place
 
 
 def title(terms: Origin) -> str:
-    """A licence in words."""
+    """Returns the display name of a licence."""
     return TITLES.get(terms["license"]) or terms.get("license_name", terms["license"])

@@ -1,9 +1,9 @@
-"""LoRA: fine-tune a frozen network by a small product of two matrices beside each linear layer.
+"""LoRA: fine-tunes a frozen network through a low-rank update B A of each linear layer.
 
 With `lora: RANK` in a config only these factors train (Hu et al. 2021, arXiv 2106.09685). The
-checkpoints of such a run hold them beside the frozen weights, as X.lora_A.weight and
-X.lora_B.weight beside X.weight. `common.weights.read_weights` merges them, so that evaluation,
-inference, export and `init` get plain weights. tools/convert.py writes the factors alone.
+checkpoints of such a run store them as X.lora_A.weight and X.lora_B.weight, next to the frozen
+X.weight. `common.weights.read_weights` merges them, so that evaluation, inference, export and
+`init` get plain weights. tools/convert.py can export the factors alone.
 """
 
 from collections.abc import Callable, Sequence
@@ -19,7 +19,7 @@ A, B = ".lora_A.weight", ".lora_B.weight"  # (rank, inputs) and (outputs, rank)
 
 
 class LoRALinear(nn.Linear):
-    """W x + b + B A x, with W and b of the layer that it replaces. B begins with zeros."""
+    """Computes W x + b + B A x, with W and b from the replaced layer. B is initialized to zero."""
 
     def __init__(self, linear: nn.Linear, rank: int) -> None:
         inputs, outputs = linear.in_features, linear.out_features
@@ -42,11 +42,13 @@ def add_lora(
     unused: Sequence[nn.Module] = (),
     batch_statistics: bool = True,
 ) -> str:
-    """Freeze a model, but for new factors on the linear layers that match; `*` crosses dots.
+    """Freezes `model`, adds trainable LoRA factors to its linear `layers`, and returns a log text.
 
-    unused: parts that no gradient reaches. Their factors are frozen too, as DistributedDataParallel
-    would wait for them. Batch norms keep their running statistics. batch_statistics: they normalise
-    by each batch; False keeps them in eval mode, so that training sees the network of inference.
+    layers: name patterns, in which `*` also matches dots.
+    unused: modules that get no gradient. Their factors stay frozen, because DistributedDataParallel
+    would otherwise wait for their gradients.
+    batch_statistics: whether batch norms normalize by each batch. If False they stay in eval mode,
+    so that training matches inference. Their running statistics are never updated.
     """
     found = _matching(model, layers)
     if not found:
@@ -90,10 +92,10 @@ def _matching(model: nn.Module, layers: Sequence[str]) -> dict[str, nn.Linear]:
 def frozen_layers(
     model: nn.Module, layers: Sequence[str], training: dict, warn: Callable[[str], None]
 ) -> list[nn.Module]:
-    """The matching layers that are to stay frozen, for `unused` of `add_lora`.
+    """Returns the matching layers that must stay frozen, to pass as `unused` to `add_lora`.
 
-    training: `Saved.training` of a resumed run, else {}. Up to 0.10 the factors of frozen layers
-    trained too, and such a run goes on so.
+    training: `Saved.training` of a resumed run, else {}. Versions up to 0.10 also trained the
+    factors of frozen layers, and resuming such a run keeps training them.
     """
     found = _matching(model, layers)
     frozen = {name: linear for name, linear in found.items() if not linear.weight.requires_grad}
@@ -116,7 +118,7 @@ def is_factor(name: str) -> bool:
 
 
 def merge(weights: dict[str, Tensor]) -> dict[str, Tensor]:
-    """Plain weights: W + B A where there are factors, which are left out."""
+    """Returns plain weights: each W that has LoRA factors becomes W + B A, without the factors."""
     merged = {name: value for name, value in weights.items() if not is_factor(name)}
     for name in weights:
         if name.endswith(A):
@@ -128,7 +130,10 @@ def merge(weights: dict[str, Tensor]) -> dict[str, Tensor]:
 
 
 def factors(name: str, change: Tensor) -> dict[str, Tensor]:
-    """The factors of a change of the weight of this name; {} where they would not be smaller."""
+    """Factorizes `change`, an update of the weight `name`, into LoRA factors by SVD.
+
+    Returns {} if `change` is not a matrix, or if the factors would not be smaller.
+    """
     if change.ndim != 2:
         return {}
     u, sizes, v = torch.linalg.svd(change, full_matrices=False)

@@ -1,4 +1,4 @@
-"""Weights described to the user: which ones a name means, and how good they are."""
+"""Messages that tell the user which weights are in use and how good they are."""
 
 import sys
 from pathlib import Path
@@ -20,13 +20,13 @@ REFINE_DEFAULT = "default: from the checkpoint (on for base, and after fine-tuni
 
 
 def config_of_run(name: str | Path) -> dict:
-    """The config.yaml of the run that weights are from; {} where they lie elsewhere."""
+    """Returns the config.yaml of the run that holds the weights `name`; {} if not in a run."""
     path = find_weights(name).absolute().parents[1] / "config.yaml"
     return config.read(path) if path.is_file() else {}
 
 
 def tell_weights(name: str | Path) -> None:
-    """Print which weights a name means, once, as a run's folder leaves the step open."""
+    """Prints on the main rank which weights `name` resolves to; a run's folder names no step."""
     if dist.is_main():
         print(f"weights: {describe(name)}", flush=True)
 
@@ -34,8 +34,10 @@ def tell_weights(name: str | Path) -> None:
 def advise(
     name: str | Path, quality: dict[str, str], network: hub.Network, refined: bool | None = None
 ) -> None:
-    """Below results: how good an included model is, with the command for a published one, and whose
-    results these are. refined: whether OpenCV has improved them; None where it never does.
+    """Prints a footer that names the weights behind the results.
+
+    For an included model, also prints its `quality` and the command to use the published `network`.
+    refined: whether the results were refined with OpenCV; None if the system has no refinement.
     """
     if not dist.is_main():
         return
@@ -53,7 +55,7 @@ def advise(
 
 
 def describe(name: str | Path) -> str:
-    """The weights that a name means, in words."""
+    """Returns a readable description of the weights that `name` resolves to."""
     if Path(name).name in ("small.safetensors", "base.safetensors"):
         return f"the included {Path(name).stem} model"
     if hub.is_name(name):

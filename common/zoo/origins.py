@@ -1,4 +1,4 @@
-"""A network's parts: which were loaded from where, and which are new and have to train."""
+"""Tracks where each parameter of a network was loaded from, and which are new and need training."""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -16,11 +16,11 @@ WIDENED = "new input channels"  # the origin of a loaded tensor that has been pa
 COPY = "new, copied from another module"
 UNTRAINED = (NEW, WIDENED, COPY)
 _FACTORS = "LoRA factors"
-Rate = Callable[[int, float, int], float]  # of a step, a group's base rate, and its config entry
+Rate = Callable[[int, float, int], float]  # (step, group's base lr, group's config entry) -> lr
 
 
 class _Checkpoint(Protocol):
-    """What is read here of a `resume.saved.Saved`."""
+    """The part of `resume.saved.Saved` that this module uses."""
 
     @property
     def about(self) -> dict[str, Any]: ...
@@ -28,8 +28,11 @@ class _Checkpoint(Protocol):
 
 @dataclass
 class Origins:
-    """sources: {name of a parameter or module, "" for all: where it was loaded from}; the others
-    are new. trained_whole: new parameters that train although their surroundings are frozen.
+    """Records where a model's parameters come from.
+
+    sources: {parameter or module name, or "" for the whole model: where it was loaded from}.
+    Parameters that no entry covers are new.
+    trained_whole: new parameters that train in full although the layers around them are frozen.
     """
 
     sources: Mapping[str, object] = field(default_factory=dict)
@@ -40,18 +43,19 @@ class Origins:
         return str(next((self.sources[path] for path in paths if path in self.sources), NEW))
 
 
-# Not an attribute of the model, which may be pickled, or a user's own class
+# Stored outside the model, because the model may be pickled or be a user's own class
 _origins: WeakKeyDictionary[nn.Module, Origins] = WeakKeyDictionary()
 
 
 def origins_of(model: nn.Module) -> Origins:
-    """The record that the code which loads a model's weights fills in."""
+    """Returns the `Origins` of `model`, which the weight-loading code fills in."""
     return _origins.setdefault(model, Origins())
 
 
 def new_parameters(model: nn.Module, saved: _Checkpoint | None) -> list[str]:
-    """The trainable parameters that the initial weights lack; none if nothing was loaded. For a
-    resumed run, those that it has passed to `train_whole`.
+    """Returns the trainable parameters that the initial weights lack; [] if nothing was loaded.
+
+    For a resumed run (`saved`), returns the parameters that the run passed to `train_whole`.
     """
     if saved:
         return saved.about.get("trained_whole", [])
@@ -76,7 +80,7 @@ def start_lora(
     unused: Sequence[nn.Module] = (),
     batch_statistics: bool = False,
 ) -> None:
-    """`add_lora` by a config. New parameters have nothing to adapt, so they train in full."""
+    """Calls `add_lora` as set in `cfg`. New parameters are untrained, so they train in full."""
     new = new_parameters(model, saved)
     _, *warnings = add_lora(model, cfg.lora, cfg.lora_layers, unused, batch_statistics).splitlines()
     train_whole(model, new)
@@ -86,11 +90,12 @@ def start_lora(
 
 @dataclass(frozen=True)
 class Parts:
-    """How the log's table divides a network.
+    """Groups a network's parameters into the rows of the parameter table in the log.
 
-    titles: {title: patterns for the start of its parameters' names}; the first match counts, and
-    other parameters go by their top-level module. rate: for a schedule that may not peak at the
-    base rate. others: networks beside the model, by title.
+    titles: {title: patterns for parameter name prefixes}. The first match wins, and unmatched
+    parameters are grouped by their top-level module.
+    rate: the learning rate schedule, needed if its peak may differ from the base learning rate.
+    others: {title: network} for the networks other than the model.
     """
 
     titles: Mapping[str, Sequence[str]] = field(default_factory=dict)

@@ -1,8 +1,8 @@
-"""Pretrained encoders of Hugging Face, which the included `base` networks stand on.
+"""Pretrained Hugging Face encoders that the included `base` networks are built on.
 
-A file X/base.safetensors holds what was trained, and in its metadata under "encoder" the prefix of
-the encoder's names. What it lacks of these comes from the hub at first use, and then from the hub's
-cache on this machine.
+A file X/base.safetensors holds only the trained weights. Its metadata entry "encoder" is the name
+prefix of the encoder's tensors. Encoder tensors that the file lacks are downloaded on first use,
+and read from the local Hugging Face cache afterwards.
 """
 
 import math
@@ -20,8 +20,8 @@ from . import hub, lora
 
 ENCODER = "facebook/dinov2-small"  # DINOv2 ViT-S: 22 M parameters, 88 MB, Apache-2.0
 
-# Names in training files, which have the number of a chunk before that of a block, in files of
-# `transformers`, also of its version 5, and of timm; and the published ones
+# {pattern: replacement} that gives the published tensor names. Covers training checkpoints (which
+# put a chunk index before the block index), `transformers` (including version 5) and timm
 ENCODER_NAMES = {
     r"^((module|backbone|encoder|teacher|embeddings|dinov2\w*)\.)+": "",
     r"^blocks\.\d+\.(\d+\.)": r"blocks.\1",
@@ -42,18 +42,18 @@ ENCODER_NAMES = {
 
 @lru_cache(maxsize=1)
 def encoder_weights() -> dict[str, Tensor]:
-    """The weights of ENCODER by the names of nets/dinov2.py."""
+    """Returns the weights of ENCODER, with the tensor names of nets/dinov2.py."""
     return published_names(load_safetensors(hub.download(ENCODER)))
 
 
 def published_names(weights: dict[str, Tensor]) -> dict[str, Tensor]:
-    """Weights of an encoder by their published names, from files of ENCODER_NAMES."""
+    """Renames encoder weights from any format in ENCODER_NAMES to the published names."""
     renamed = {}
     for name, value in weights.items():
         for pattern, published in ENCODER_NAMES.items():
             name = re.sub(pattern, published, name)
         renamed[name] = value
-    for name in list(renamed):  # matrices that others have apart, or call as those of another MLP
+    for name in list(renamed):  # fuse separate q/k/v and w1/w2, and rename a SwiGLU's fc1/fc2
         if ".attn.q." in name:
             parts = [renamed.pop(name.replace(".q.", f".{part}.")) for part in "qkv"]
             renamed[name.replace(".q.", ".qkv.")] = torch.cat(parts)
@@ -69,13 +69,16 @@ def published_names(weights: dict[str, Tensor]) -> dict[str, Tensor]:
                     renamed[key.replace(old, new)] = renamed.pop(key)
     place = renamed.get("pos_embed")
     if place is not None and math.isqrt(place.shape[1]) ** 2 == place.shape[1]:
-        # timm has added the class token's own place to it
+        # timm has folded the class token's position embedding into the token, so prepend zeros
         renamed["pos_embed"] = torch.cat([torch.zeros_like(place[:, :1]), place], 1)
     return renamed
 
 
 def without_encoder(weights: dict[str, Tensor], prefix: str) -> dict[str, Tensor]:
-    """Weights, less those that are the encoder's own, and factors for what LoRA has changed."""
+    """Returns `weights` without the tensors that equal the pretrained encoder's.
+
+    A changed encoder tensor is stored as LoRA factors of its change, if those are smaller.
+    """
     encoder = encoder_weights()
     trained = {}
     for name, value in weights.items():
@@ -88,7 +91,7 @@ def without_encoder(weights: dict[str, Tensor], prefix: str) -> dict[str, Tensor
 
 
 def included(folder: Path) -> str:
-    """The included network to use by default: `base`, or `small` where its encoder is missing."""
+    """Returns the default model: `base`, or `small` if `base` or its encoder is unavailable."""
     path = folder / "base.safetensors"
     if not path.is_file():
         return "small"

@@ -1,4 +1,4 @@
-"""Local paths in the settings that are published with weights."""
+"""Removes local paths from the settings that are published with weights."""
 
 import re
 from typing import Any
@@ -7,11 +7,11 @@ from ..files.disk import tell_once
 
 LOADED_FROM = "_name_or_path"  # diffusers and transformers record it, and nothing needs it
 _ABSOLUTE = re.compile(r"~?[/\\].|[A-Za-z]:[/\\]")
-_REMOVED = "REMOVED_LOCAL_PATH"  # without the key, a network would silently take its default
+_REMOVED = "REMOVED_LOCAL_PATH"  # a placeholder: dropping the key would silently select the default
 
 
 def without_paths(settings: Any, key: str = "") -> Any:
-    """A copy of nested settings without absolute paths, and without the source of a model."""
+    """Returns a copy of nested `settings` with absolute paths replaced and LOADED_FROM dropped."""
     if isinstance(settings, dict):
         names = [name for name in settings if name != LOADED_FROM]
         return {name: without_paths(settings[name], name) for name in names}

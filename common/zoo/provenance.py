@@ -2,7 +2,7 @@
 
 Files store it under the key "provenance", so that it outlives the folders of earlier runs:
 
-    "origins"    the weights that the run started from, then theirs, and so on: see licences.py
+    "origins"    the run's initial weights, followed by their ancestors: see licences.py
     "scores"     in converted files, the validation scores of these weights: see `_scores`
 
 It is meant to be published, so it holds no local path.
@@ -29,12 +29,12 @@ from .origins import COPY, NEW, WIDENED, origins_of
 from .pretrained import ENCODER
 
 Provenance = dict[str, Any]
-_Locate = Callable[[str], str | Path]  # what a short name such as `base` stands for
+_Locate = Callable[[str], str | Path]  # resolves a short name such as `base`
 
 _RANDOM = {"name": "random weights"}
 _LOCAL = {"name": "local weights"}
 _UNTRACED = {"name": "weights of unknown origin", "license": UNKNOWN}
-_NO_NAMES = (NEW, WIDENED, COPY)  # among `Origins.sources`
+_NO_NAMES = (NEW, WIDENED, COPY)  # values of `Origins.sources` that do not name weights
 _UNETS = tuple(f"unet/{name}" for name in ("diffusion_pytorch_model.safetensors", "config.json"))
 # Where pi3 looks for published weights before it downloads them
 _BY_HAND = {
@@ -47,8 +47,10 @@ _IN_CACHE = re.compile(r"/models--([^/]+?)--([^/]+)/snapshots/")
 def of_new_run(
     model: nn.Module, others: Iterable[nn.Module], checkpoint: str | None, locate: _Locate
 ) -> Provenance:
-    """That of a run whose initial weights have just been loaded. others: frozen networks that are
-    published with the model. checkpoint: the run starts from this, instead of `init`.
+    """Returns the provenance of a run whose initial weights have just been loaded.
+
+    others: frozen networks that are published with the model.
+    checkpoint: the checkpoint that the run starts from instead of `init`, if any.
     """
     names = [checkpoint] if checkpoint else _loaded(model)
     origins = [] if names else [_RANDOM]
@@ -58,7 +60,7 @@ def of_new_run(
 
 
 def of_weights(name: str | Path, locate: _Locate) -> Provenance:
-    """That of a converted copy of these weights; {} if nothing is known."""
+    """Returns the provenance for a converted copy of the weights `name`; {} if nothing is known."""
     origins = _trace(str(name), locate)
     if origins[0] == _LOCAL:
         origins = origins[1:]
@@ -70,15 +72,15 @@ def of_weights(name: str | Path, locate: _Locate) -> Provenance:
 
 
 def with_factors(weights: Provenance, factors: Provenance) -> Provenance:
-    """That of weights into which LoRA factors are merged."""
+    """Returns the provenance of weights with LoRA factors merged in, given that of each."""
     origins = weights.get("origins", [])
-    if "origins" in factors:  # they know the weights that they were trained on
+    if "origins" in factors:  # the factors' origins include their base weights
         origins = _unique([*factors["origins"], *(it for it in origins if it != _UNTRACED)])
     return factors | ({"origins": origins} if origins else {})
 
 
 def as_metadata(provenance: Provenance) -> dict[str, str]:
-    """For a .safetensors file."""
+    """Encodes `provenance` as .safetensors metadata."""
     return {"provenance": json.dumps(provenance)} if provenance else {}
 
 
@@ -105,8 +107,9 @@ def _unique(origins: Sequence[Origin]) -> list[Origin]:
 
 
 def _trace(name: str, locate: _Locate, before: float = math.inf) -> list[Origin]:
-    """The weights of this name, then all that they come from. Nothing is downloaded. before: a time
-    from which on their file cannot have been written.
+    """Returns the Origin of the weights `name`, followed by their ancestors. Downloads nothing.
+
+    before: a timestamp. A file modified at or after it cannot be the one meant, and is not traced.
     """
     try:
         return _look_up(locate(name), locate, before)
@@ -126,18 +129,19 @@ def _look_up(source: str | Path, locate: _Locate, before: float) -> list[Origin]
         return [_UNTRACED]
     own = {"name": repo, "repo": repo} if repo else dict(_LOCAL)
     folder = _folder_of(file)
-    if repo or file.name in hub.ALL_FILES or folder != file.parent:  # what a card there is about
+    # The folder's card and licence apply only to the folder's main weights file
+    if repo or file.name in hub.ALL_FILES or folder != file.parent:
         own |= licences.of_folder(folder)
 
     about = _about(file)
     if earlier := _stored(about).get("origins") or _of_unrecorded_run(file, about, locate):
-        own |= licences.of_card(folder / "README.md")  # under any name, as it can only add terms
+        own |= licences.of_card(folder / "README.md")  # for any file name: a card only adds terms
         if repo and "license" not in own:
             own |= {"license": UNKNOWN, "remark": "Its card was not downloaded, and may add terms."}
         return [own, *earlier]
-    if file.name == "model_best_bp2.pth" and "config" not in about:  # ours have one
+    if file.name == "model_best_bp2.pth" and "config" not in about:  # our exports have a config
         text = _text_for(file)
-        if not repo and text and "NVIDIA" not in text[licences.TEXT]:  # that of the user's project
+        if not repo and text and "NVIDIA" not in text[licences.TEXT]:  # the user's project licence
             return [dict(_LOCAL), licences.FOUNDATION_STEREO]
         return [own, licences.FOUNDATION_STEREO | text]
     for place, meant in _BY_HAND.items():
@@ -157,7 +161,7 @@ def _text_for(file: Path | None) -> Origin:
 
 
 def _file_of(name: str | Path) -> Path | None:
-    """The file of a name, on disk or in Hugging Face's cache; of a pipeline, that of its UNet."""
+    """Returns the local or cached Hugging Face file for `name`; for a pipeline, the UNet's file."""
     if hub.is_name(name):
         return hub.find_cached(str(name), [*hub.ALL_FILES, *_UNETS])
     with suppress(OSError, ValueError):
@@ -169,7 +173,7 @@ def _file_of(name: str | Path) -> Path | None:
 
 
 def _repo_of(source: str | Path, file: Path | None) -> str | None:
-    """owner/name of weights that are named so, or by their path in Hugging Face's cache."""
+    """Returns owner/name from a Hugging Face name, or from a path in its cache; else None."""
     if hub.is_name(source) and (found := hub.NAME.fullmatch(str(source))):
         return found["repo"]
     found = _IN_CACHE.search(file.absolute().as_posix()) if file else None
@@ -177,7 +181,7 @@ def _repo_of(source: str | Path, file: Path | None) -> str | None:
 
 
 def _included(path: Path, locate: _Locate) -> list[Origin]:
-    """An included model, also a copy, and the published encoder in it; [] for other weights."""
+    """Returns the origins of an included model (or a copy) and its published encoder; else []."""
     small = Path(locate("small"))
     folder = small.parent
     if not small.is_file():
@@ -198,8 +202,10 @@ def _included(path: Path, locate: _Locate) -> list[Origin]:
 
 
 def _of_unrecorded_run(file: Path, about: dict[str, Any], locate: _Locate) -> list[Origin]:
-    """plain.py and versions up to 0.11 store only the names that a run was given. A file that
-    is newer than the run's has replaced the one that was meant.
+    """Traces the origins of a run from plain.py or a version up to 0.11, which store no provenance.
+
+    Such a run stores only the names of its initial weights. If a named file is newer than `file`,
+    it has been replaced since, and its origin counts as unknown.
     """
     recipe = about.get("recipe")
     if isinstance(recipe, dict):
@@ -230,8 +236,8 @@ def _given_weights(file: Path) -> dict[str, Any]:
 
 
 def _about(file: Path) -> dict[str, Any]:
-    """What a file holds, without reading its tensors; {} if it cannot tell."""
-    with suppress(Exception):  # a damaged file raises anything, and loading it reports that
+    """Returns a file's metadata without reading its tensors; {} if it is unreadable."""
+    with suppress(Exception):  # a damaged file can raise anything; loading it reports the error
         if file.suffix == ".safetensors":
             return {"provenance": json.loads(read_metadata(file)["provenance"])}
         if zipfile.is_zipfile(file):
@@ -240,7 +246,7 @@ def _about(file: Path) -> dict[str, Any]:
 
 
 def _stored(about: dict[str, Any]) -> Provenance:
-    """A file's provenance; {} if another program has used that key."""
+    """Returns the provenance in `about`; {} if it is missing or in another program's format."""
     with suppress(KeyError, TypeError, AttributeError):
         stored = about["provenance"]
         origins = stored.get("origins", [])
@@ -251,14 +257,18 @@ def _stored(about: dict[str, Any]) -> Provenance:
 
 
 def _scores(file: Path) -> dict[str, Any]:
-    """{"step", "share": of a blend, "sets": {"own" or "reference": {"samples", "now": {measure:
-    score}, "before": the same at step 0}}}; {} if these weights were not validated. If "own" is
-    from the run's final evaluation, "settings" has those in words.
+    """Returns the validation scores of the weights in `file`; {} if they were not validated.
+
+    "step"      the training step
+    "share"     the interpolation factor, if the weights blend the initial and final weights
+    "sets"      {"own" (the validation set) or "reference": {"samples", "now", "before"}}, where
+                "now" is {metric: score} and "before" is the same at step 0
+    "settings"  a description of the inference settings, if "own" is from the final evaluation
     """
     about = _about(file)
     if scores := _stored(about).get("scores"):
         return scores
-    is_unaveraged = file.with_stem(f"{file.stem}_ema").exists()  # the averages were scored
+    is_unaveraged = file.with_stem(f"{file.stem}_ema").exists()  # only the EMA weights were scored
     if file.parent.name != "checkpoint" or is_unaveraged:
         return {}
     try:
@@ -285,7 +295,7 @@ def _scores(file: Path) -> dict[str, Any]:
 
 
 def _as_inferred(compared: dict[str, Any], inference: dict[str, Any]) -> tuple[dict[str, Any], str]:
-    """The scores of a final evaluation that belong to the weights' settings, and those in words."""
+    """Returns the final evaluation's scores for the `inference` settings, and their description."""
     way = "refined" if inference.get("refine") and "refined" in compared["best"] else "alone"
     scores = {"now": _measures(compared["best"][way]), "before": _measures(compared["before"][way])}
     scores["samples"] = compared["samples"]
@@ -295,5 +305,5 @@ def _as_inferred(compared: dict[str, Any], inference: dict[str, Any]) -> tuple[d
 
 
 def _measures(row: dict[str, float]) -> dict[str, float]:
-    """Without standard errors, and without what could not be scored."""
+    """Returns the scores in `row`, without standard errors and non-finite values."""
     return {key: it for key, it in row.items() if math.isfinite(it) and not key.endswith(" error")}
