@@ -11,8 +11,8 @@ from common.options import presets
 from common.options.usual import Usual
 from common.zoo.ancestry import ancestor_of
 
-_CLIPS = ("kubric", "movi_f")  # as `tools/data.py convert` and `synth` name their folders
-_VIDEOS = "tapvid_davis.pkl"  # beside that folder
+_CLIPS = ("kubric", "movi_f")  # clip folders written by `tools/data.py convert` and `synth`
+_VIDEOS = "tapvid_davis.pkl"  # the validation videos, stored next to the clip folder
 _HINTS = {
     "length": "--steps sets the length of the schedule, or --epochs in passes over the data",
     "schedule": "lbm has a fixed schedule, 1 % warm-up, then cosine; see rate_at in train.py",
@@ -42,24 +42,24 @@ def _translate(cfg: Config) -> None:
 
 def _set_data(cfg: Config, data: Given) -> None:
     given = cfg.data.root
-    if data.name == "data.root" and "://" in given:  # reading a config needs no network
+    if data.name == "data.root" and "://" in given:  # parsing a config must not access the network
         return
     cfg.data.root = clips_in(given)
     roots = [str(it.value) for it in cfg.given if it.key == "data.root" and it is not data]
     replaced = [beside(root, _VIDEOS) for root in roots if Path(root).name in _CLIPS]
-    if cfg.val.root and cfg.val.root not in replaced:  # a set of its own, such as DAVIS
+    if cfg.val.root and cfg.val.root not in replaced:  # a separate validation set, such as DAVIS
         return
     if cfg.val.root == beside(cfg.data.root, _VIDEOS):
         return
     is_released_form = data.name == "data.root" and cfg.data.root == given
     if is_released_form and (not cfg.val.root or videos_beside(cfg.val.root)):
-        return  # up to 0.10, this ran with the config's validation
+        return  # keep the config's validation set, as versions up to 0.10 did
     is_converted = Path(cfg.data.root).name in _CLIPS
     put_default(cfg, data, "val.root", videos_beside(cfg.data.root) if is_converted else None)
 
 
 def clips_in(root: str) -> str:
-    """The folder of training clips in a converter's output; any other root as it is."""
+    """Returns the folder of training clips if `root` is a converter's output, else `root`."""
     for name in _CLIPS:
         folder = inside(root, name)
         if folder and not inside(folder, "frames") and not inside(folder, f"{name}.npy"):
@@ -68,7 +68,7 @@ def clips_in(root: str) -> str:
 
 
 def videos_beside(path: str) -> str | None:
-    """The file of held-out videos beside a converter's training clips, if there is one."""
+    """Returns the file of held-out videos next to the converted clips at `path`, or None."""
     return inside(beside(path, "") or ".", _VIDEOS)
 
 
@@ -90,7 +90,7 @@ def _set_frozen(cfg: Config, freeze: Given) -> None:
 
 
 def _resumes_frozen(cfg: Config) -> bool:
-    """Whether the command continues a run in which version 0.11 has left the ResNet frozen."""
+    """Whether the command resumes a run whose ResNet was left frozen by version 0.11."""
     run = presets.resumed_run(cfg, config.read)
     return run is not None and run.first_format < 7 and run.options.get("trained_stages") == 0
 
@@ -107,7 +107,7 @@ def warn_of_frozen_resnet(cfg: Config, warn: Callable[[str], None]) -> None:
 
 
 def warn_of_small_factor(cfg: Config, warn: Callable[[str], None]) -> None:
-    """Warn of a `backbone_lr` that looks like a learning rate."""
+    """Warns if `backbone_lr`, a multiplier, is so small that it looks like a learning rate."""
     rate = cfg.last_given("encoder_lr")
     if 0 < cfg.backbone_lr < 1e-3 and (not rate or is_overridden(cfg, rate, "backbone_lr")):
         result = f"the encoder trains at {cfg.lr * cfg.backbone_lr:.3g}"
@@ -115,7 +115,7 @@ def warn_of_small_factor(cfg: Config, warn: Callable[[str], None]) -> None:
 
 
 def idle_options(cfg: Config) -> Iterator[Idle]:
-    """For `warn_of_idle`."""
+    """Yields (option patterns, reason) for options that have no effect. See `warn_of_idle`."""
     if not cfg.data.augment:
         yield "data.aug_scale data.min_points data.max_stride", "data.augment is off"
     if cfg.lora:

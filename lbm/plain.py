@@ -39,7 +39,7 @@ from itertools import chain
 from pathlib import Path
 from typing import Any
 
-if __spec__ is None or not __spec__.parent:  # a script: import from the folder above
+if __spec__ is None or not __spec__.parent:  # run as a script: import from the parent folder
     sys.path[0] = str(Path(__file__).resolve().parents[1])
     __package__ = Path(__file__).resolve().parent.name
     __spec__ = spec_from_file_location(f"{__package__}.plain", __file__)
@@ -70,18 +70,18 @@ PUBLISHED: Recipe = {
     "tiny": False,
     "model": {"input_size": (384, 512)},  # arguments of LBM
     "init": None,  # weights of a whole LBM, to fine-tune
-    "resnet18": "timm/resnet18.tv_in1k",  # ImageNet weights, for a backbone of that width
-    "allow_random_backbone": False,  # do not load them
+    "resnet18": "timm/resnet18.tv_in1k",  # ImageNet weights, used if the backbone width is 256
+    "allow_random_backbone": False,  # True: do not load the ImageNet weights
     "size": (384, 512),  # height and width of a crop, pixels
     "frames": 24,  # per clip
     "points": 256,  # tracks per clip
     "augment": True,  # zoom, crop, flip, colours
     "whole_frame": False,  # stretch frames to `size`, as inference does; set by initial_model
-    "train_visibility": None,  # None: yes; with init, rare hidden points get more weight
-    "steps": 100_000,  # 150 epochs of Kubric MOVi-F are 103,000
+    "train_visibility": None,  # None: train it, and with init upweight rare occluded points
+    "steps": 100_000,  # 150 epochs of Kubric MOVi-F would be 103,000 steps
     "batch_size": 4,  # clips per GPU: 16 per step on 4 GPUs
     "accumulation": 1,  # gradient accumulation, in batches
-    "lr": 5e-4,  # peak of a cosine
+    "lr": 5e-4,  # peak of the cosine schedule
     "warmup": 0.01,  # fraction of the steps
     "weight_decay": 1e-5,
     "grad_clip": 1.0,  # global norm
@@ -101,14 +101,14 @@ TINY: Recipe = PUBLISHED | {
     "workers": 1,
 }
 LOSS = {
-    "classification": 3.0,  # the right cell
+    "classification": 3.0,  # which grid cell contains the point
     "visibility": 1.0,
     "regression": 1.0,  # the offset within the cell
     "uncertainty": 1.0,  # whether the position is more than 8 pixels off
-    "candidates": 1.0,  # the same for every candidate cell
+    "candidates": 1.0,  # the uncertainty loss, for every candidate cell
 }
 IMAGES = (".png", ".jpg", ".jpeg", ".webp")
-MAX_SKIPS = 20  # steps in a row that are not finite, after which the run stops
+MAX_SKIPS = 20  # stop the run after this many consecutive non-finite steps
 
 
 # ------------------------------------------------------------------------ training loop
@@ -140,7 +140,7 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
         load_optimizer(optimizer, model, saved)
         if saved.get("scaler"):
             scaler.load_state_dict(saved["scaler"])
-    had_loss = saved.get("had_loss", bool(saved))  # in some step, a loss other than 0
+    had_loss = saved.get("had_loss", bool(saved))  # whether any step had a non-zero loss
     del saved
     net = DistributedDataParallel(model, gradient_as_bucket_view=True) if world_size > 1 else model
     stream = _stream_batches(samples, recipe, start, rank, device)
@@ -148,7 +148,7 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
     for step in range(start + 1, recipe["steps"] + 1):
         with one_line_errors():
             batches = [next(stream) for _ in range(recipe["accumulation"])]
-        torch.manual_seed(hash((recipe["seed"], step, rank)))  # the same draws after a resume
+        torch.manual_seed(hash((recipe["seed"], step, rank)))  # reproducible after a resume
         set_lr(optimizer, step - 1, recipe)
         loss, skipped = train_step(net, batches, optimizer, scaler, recipe, log.history)
         log.add(loss, skipped)
@@ -207,12 +207,12 @@ def train_step(
     scaler.unscale_(optimizer)
     grad_norm = nn.utils.clip_grad_norm_(net.parameters(), recipe["grad_clip"])
     skipped = ~(loss + grad_norm).isfinite()  # the same on all ranks
-    # As scaler.step does, but in bf16 too: fused AdamW reads the flag without a wait for the GPU
+    # Fused AdamW skips the update if found_inf, with no GPU sync. Like scaler.step, but in bf16 too
     optimizer.found_inf = skipped.float()  # pyright: ignore[reportAttributeAccessIssue]
     optimizer.step()
     scaler.update()
 
-    # A skipped step must not stay in the batch norms either
+    # If the step was skipped, also restore the BatchNorm running statistics
     kept = torch.where(skipped, old_statistics, torch.cat(statistics))
     torch._foreach_copy_(statistics, kept.split([len(buffer) for buffer in statistics]))
     return loss, skipped
@@ -222,7 +222,7 @@ def train_step(
 
 
 def compute_loss(net: nn.Module, batch: Batch, history: list[Batch] | None = None) -> Tensor:
-    """The network runs in 16 bits on a GPU, the loss always in float32.
+    """Return the loss, computed in float32. On a GPU the network runs in 16 bits.
 
     history: a list that receives the terms of the loss, for TensorBoard.
     """
@@ -238,7 +238,7 @@ def compute_loss(net: nn.Module, batch: Batch, history: list[Batch] | None = Non
 
 
 def amp_dtype(device: torch.device) -> torch.dtype | None:
-    """bf16 on a GPU that has it, fp16 on an older one (V100, T4), no autocast on a CPU."""
+    """Autocast dtype: bf16 if the GPU supports it, fp16 on older GPUs (V100, T4), None on a CPU."""
     if device.type != "cuda":
         return None
     has_bf16 = torch.cuda.is_bf16_supported(including_emulation=False)
@@ -254,7 +254,7 @@ def build_optimizer(model: nn.Module, recipe: Recipe) -> torch.optim.AdamW:
 
 
 def set_lr(optimizer: torch.optim.AdamW, step: int, recipe: Recipe) -> None:
-    """For step 0, 1, ...: a linear warm-up, then a cosine to 0."""
+    """Set the learning rate for the 0-based `step`: linear warm-up, then cosine decay to 0."""
     warmup_steps = int(recipe["warmup"] * recipe["steps"])
     if step < warmup_steps:
         lr_factor = (step + 1) / warmup_steps
@@ -276,15 +276,15 @@ class Samples(Dataset):
                      point is HIDDEN; optionally "known" (P, T), False where it is not annotated
     """
 
-    whole_frame = False  # see the recipe
+    whole_frame = False  # see "whole_frame" in PUBLISHED
 
     def __init__(
         self, root: Path, size: tuple[int, int], frames: int, points: int, augment: bool = False
     ):
-        for inner in ("movi_f", "kubric"):  # as synth and tools/data.py convert write them
+        for inner in ("movi_f", "kubric"):  # subfolders written by synth and tools/data.py convert
             if (root / inner).is_dir() and not any(root.glob("[!.]*/frames")):
                 root = root / inner
-        self.folders = _list_folders(root)  # which are looked into when they are drawn
+        self.folders = _list_folders(root)  # each is checked only when it is sampled
         first = next((folder for folder in self.folders if (folder / "frames").is_dir()), None)
         if first is None:
             raise ValueError(f"{root}: NAME/frames/ not found: see lbm/README.md for the layout")
@@ -306,8 +306,8 @@ class Samples(Dataset):
         return self.load(index, np.random.default_rng())
 
     def usable(self, index: int) -> Path:
-        """This folder, or else the next one that holds a video."""
-        index = range(len(self))[index]  # IndexError past the end, which ends a `for` loop
+        """Return the folder at `index`, or the next folder with a video if that one has none."""
+        index = range(len(self))[index]  # raises IndexError if out of range, to end `for` loops
         for at in chain(range(index, len(self)), range(index)):
             if (self.folders[at] / "frames").is_dir():
                 return self.folders[at]
@@ -315,8 +315,8 @@ class Samples(Dataset):
         raise ValueError(f"{self.folders[index]}: the data set is gone: is its disk mounted?")
 
     def load(self, index: int, rng: np.random.Generator) -> dict[str, np.ndarray]:
-        """A random clip: "video" (T, H, W, 3) uint8, "tracks" (T, N, 2) in pixels, "visible" and
-        "known" (T, N), "queries" (N, 3) as (frame, x, y), "valid" (N,): the point is ever visible.
+        """Return a random clip: "video" (T, H, W, 3) uint8, "tracks" (T, N, 2) in pixels, "visible"
+        and "known" (T, N), "queries" (N, 3) as (frame, x, y), "valid" (N,): True if ever visible.
         """
         folder = self.usable(index)
         tracks, visible, known = read_tracks(folder / f"{folder.name}.npy")
@@ -324,7 +324,7 @@ class Samples(Dataset):
         if len(files) != len(tracks):
             raise ValueError(f"{len(files)} frames, but tracks for {len(tracks)}: make them match")
 
-        # A video that is too short repeats its last frame, without a loss
+        # Pad a short video by repeating its last frame. The padding is excluded from the loss
         start = rng.integers(max(1, len(files) - self.frames + 1))
         wanted = start + np.arange(self.frames)
         times = np.minimum(wanted, len(files) - 1)
@@ -334,7 +334,7 @@ class Samples(Dataset):
         inside = ((tracks >= 0) & (tracks < self.size[::-1])).all(-1)
         visible = visible[times] & inside
 
-        # A point is queried in the first frame that shows it
+        # Each point is queried in the first frame in which it is visible
         seen = (visible & known).any(0)
         candidates = np.flatnonzero(seen) if seen.any() else np.arange(len(seen))
         chosen = rng.choice(candidates, self.points, replace=len(candidates) < self.points)
@@ -352,9 +352,9 @@ class Samples(Dataset):
     def crop(
         self, video: np.ndarray, tracks: np.ndarray, rng: np.random.Generator
     ) -> tuple[np.ndarray, np.ndarray]:
-        """Resize a clip to cover `size` and cut that out. Pixel centres are at halves."""
+        """Resize and crop a clip to `size`. Pixel centres are at half-integer coordinates."""
         height, width = self.size
-        old_size = np.array([video.shape[2], video.shape[1]])  # (x, y), as the tracks
+        old_size = np.array([video.shape[2], video.shape[1]])  # (x, y), like the tracks
         zoom = rng.uniform(1, 1.3) if self.augment else 1
         factors = (width, height) / old_size
         scale = zoom * (factors if self.whole_frame else factors.max())
@@ -384,12 +384,12 @@ def read_tracks(path: Path) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
         raise ValueError(f"{path.name} must be a dict of coords and visibility") from error
     if tracks.shape != (*hidden.shape, 2) or known.shape != hidden.shape:
         raise ValueError(f"{path.name}: coords must be (P, T, 2), visibility and known (P, T)")
-    finite = np.isfinite(tracks).all(-1)  # not so behind the camera
+    finite = np.isfinite(tracks).all(-1)  # points behind the camera are not finite
     return np.where(finite[..., None], tracks, 0), finite & ~hidden, known
 
 
 class ArrayUnpickler(pickle.Unpickler):
-    """Reads only arrays and plain values: with other classes a file could run any code."""
+    """Unpickles only NumPy arrays and plain values, so that a file cannot run arbitrary code."""
 
     def find_class(self, module: str, name: str) -> object:
         allowed = ("_reconstruct", "ndarray", "dtype", "scalar")
@@ -399,7 +399,7 @@ class ArrayUnpickler(pickle.Unpickler):
 
 
 def _list_folders(folder: Path) -> list[Path]:
-    """The folders in a folder, sorted, without a file call for each of them."""
+    """Return the sorted subfolders of `folder`, without a stat call for each."""
     if not folder.is_dir():
         return []
     with os.scandir(folder) as entries:
@@ -407,7 +407,7 @@ def _list_folders(folder: Path) -> list[Path]:
 
 
 def list_images(folder: Path) -> list[Path]:
-    """The images of a folder by the numbers in their names: 2 before 10, time stamps too."""
+    """List the images in `folder`, sorted by frame number or timestamp (2 before 10)."""
     files = [file for file in sorted(folder.glob("[!.]*")) if file.suffix.lower() in IMAGES]
     return sorted(files, key=lambda file: [float(n) for n in re.findall(r"\d+\.?\d*", file.stem)])
 
@@ -415,7 +415,7 @@ def list_images(folder: Path) -> list[Path]:
 def read_image(path: Path) -> np.ndarray:
     """(H, W, 3) uint8 RGB."""
     with Image.open(path) as image:
-        has_16_bits = ";16" in str(image.tile)  # Pillow keeps the high byte: dark, if 14 are used
+        has_16_bits = ";16" in str(image.tile)  # Pillow drops the low byte: 14-bit data is dark
         pixels = np.array(image.convert("RGB"))
         is_dark = has_16_bits and pixels.max() < 64
         if image.mode.startswith(("I", "F")) or (is_dark and not _uses_16_bits(path)):
@@ -424,21 +424,21 @@ def read_image(path: Path) -> np.ndarray:
 
 
 def _uses_16_bits(path: Path) -> bool:
-    """Whether one of 8 colour images in this one's folder needs more than 14 bits."""
+    """Whether any of up to 8 colour images sampled from `path`'s folder uses more than 14 bits."""
     files = sorted(path.parent.glob(f"*{path.suffix}"))
     images = (cv2.imread(str(file), cv2.IMREAD_UNCHANGED) for file in files[:: len(files) // 8 + 1])
     return any(it is not None and it.ndim == 3 and it[..., :3].max() >= 2**14 for it in images)
 
 
 def jitter_colors(images: np.ndarray, rng: np.random.Generator) -> np.ndarray:
-    """Change the brightness and gamma of uint8 images, all alike."""
+    """Apply the same random brightness and gamma change to all uint8 `images`."""
     brightness, gamma = rng.uniform(0.8, 1.25, 2)
     table = 255 * brightness * np.linspace(0, 1, 256) ** gamma
     return table.clip(0, 255).round().astype(np.uint8)[images]
 
 
 def get_batch(samples: Samples, recipe: Recipe, rank: int, index: int) -> Batch:
-    """A rank's batch number `index`. Nothing else decides what it holds, so resuming is exact."""
+    """Return batch `index` of `rank`. It is deterministic given the seed, so resuming is exact."""
     rng = np.random.default_rng([recipe["seed"], index, 1 + rank])
     samples.whole_frame = recipe.get("whole_frame", False)
     batch = []
@@ -447,9 +447,9 @@ def get_batch(samples: Samples, recipe: Recipe, rank: int, index: int) -> Batch:
             batch.append(samples.load(item, rng))
         except (OSError, ValueError) as error:
             raise ValueError(f"{samples.usable(item)}: {error}{_place_of(error)}") from error
-    if recipe.get("train_visibility") is False:  # total_loss leaves out two of its terms
+    if recipe.get("train_visibility") is False:  # no visibility or uncertainty loss
         batch = [sample | {"train_visibility": False} for sample in batch]
-    if threshold := recipe.get("balance_at"):  # fine-tuning, perhaps without any hidden point
+    if threshold := recipe.get("balance_at"):  # fine-tuning data may have no occluded points
         batch = [_occluded(sample, rng) | {"threshold": np.float32(threshold)} for sample in batch]
     return default_collate(batch)
 
@@ -475,7 +475,7 @@ def _occluded(clip: dict[str, np.ndarray], rng: np.random.Generator) -> dict[str
 def _stream_batches(
     samples: Samples, recipe: Recipe, start: int, rank: int, device: torch.device
 ) -> Iterator[Batch]:
-    """The batches after step `start`, on the device. The loader's workers call `get_batch`."""
+    """Yield the batches after step `start`, on `device`. DataLoader workers call `get_batch`."""
     accumulation = recipe["accumulation"]
     indices: Any = range(start * accumulation, recipe["steps"] * accumulation)
     loader = DataLoader(
@@ -493,7 +493,7 @@ def _stream_batches(
 
 
 def _new_or_resumed_model(recipe: Recipe, saved: dict[str, Any], path: Path) -> tuple[LBM, Recipe]:
-    """The network with the weights of the checkpoint `saved`, or else with its initial ones."""
+    """Return (model, recipe), with the weights of checkpoint `saved`, or else initial weights."""
     torch.manual_seed(recipe["seed"])  # the same initial weights on all ranks
     if saved:
         model = build_model(recipe)
@@ -512,7 +512,7 @@ def build_model(recipe: Recipe) -> LBM:
 
 
 def initial_model(recipe: Recipe) -> tuple[LBM, Recipe]:
-    """The network of a new run, and the recipe with the sizes that its weights bring along."""
+    """Return the model for a new run, and the recipe updated to match its initial weights."""
     if not recipe["init"]:
         model = build_model(recipe)
         if model.backbone.width != 256 or recipe["allow_random_backbone"]:
@@ -528,13 +528,13 @@ def initial_model(recipe: Recipe) -> tuple[LBM, Recipe]:
     path = find_file(recipe["init"], (*FILES, "lbm.pt"))
     weights, config = read_weights(path)
     recipe = recipe | {"resnet18": None, "whole_frame": True}
-    if config:  # one of our files, which may say how the weights are to be run
+    if config:  # a checkpoint of this project, which may store inference settings
         recipe = recipe | {"inference": read_file(path).get("inference", {})}
         arguments = known_arguments(LBM, config)
-        recipe = recipe | {"model": arguments | {"msda": "auto"}}  # its kernel may be missing here
+        recipe = recipe | {"model": arguments | {"msda": "auto"}}  # saved kernel may be missing
     model = build_model(recipe)
     for name in weights:
-        if name.endswith("time_emb"):  # it may be for a memory of another length
+        if name.endswith("time_emb"):  # the checkpoint's memory size may differ
             weights[name] = resize_time_embedding(weights[name], model.memory_size)
     load_weights(model, weights, recipe["init"])
     return model, recipe
@@ -570,7 +570,7 @@ def parse_args() -> argparse.Namespace:
 
 
 def choose_recipe(args: argparse.Namespace, saved: dict[str, Any]) -> Recipe:
-    """The recipe above, or the one that a resumed run began with; the command line overrides it."""
+    """Return the default recipe, or the saved one when resuming, with command-line overrides."""
     recipe = TINY if args.tiny else PUBLISHED
     given = {key: value for key, value in vars(args).items() if value is not None}
     options = {key: value for key, value in given.items() if key in recipe}
@@ -588,7 +588,7 @@ def choose_recipe(args: argparse.Namespace, saved: dict[str, Any]) -> Recipe:
 
 def start_process() -> tuple[int, int, torch.device]:
     """Rank, world size and device of this process. torchrun starts one for each GPU."""
-    if "WORLD_SIZE" not in os.environ and "SLURM_PTY_PORT" not in os.environ:  # nor srun's shell
+    if "WORLD_SIZE" not in os.environ and "SLURM_PTY_PORT" not in os.environ:  # no srun --pty
         for tasks in ("SLURM_STEP_NUM_TASKS", "OMPI_COMM_WORLD_SIZE"):
             if int(os.environ.get(tasks, 1)) > 1:
                 raise ValueError(f"{tasks} > 1, and each would train alone: launch with torchrun")
@@ -599,8 +599,8 @@ def start_process() -> tuple[int, int, torch.device]:
     if gpus:
         device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", 0)) % gpus)
         torch.cuda.set_device(device)
-        torch.backends.cuda.enable_cudnn_sdp(False)  # it plans for a second at every new shape
-        torch.backends.cudnn.benchmark = True  # all batches have one size
+        torch.backends.cuda.enable_cudnn_sdp(False)  # it takes 1 s to plan for each new shape
+        torch.backends.cudnn.benchmark = True  # all batches have the same shape
     if world_size > 1:
         has_own_gpu = gpus >= int(os.environ.get("LOCAL_WORLD_SIZE", 1))
         dist.init_process_group("nccl" if has_own_gpu else "gloo")
@@ -608,7 +608,7 @@ def start_process() -> tuple[int, int, torch.device]:
 
 
 def _check_out(out: Path) -> None:
-    """Refuse a folder with weights that `--checkpoint OUT` would load instead of this run's."""
+    """Raise if `out` contains weights that `--checkpoint OUT` would load instead of this run's."""
     others = "model.safetensors", "pytorch_model.bin", "best.pt", "latest.pt", "checkpoint/*.pt"
     for pattern in others:
         for path in out.glob(pattern):
@@ -617,7 +617,7 @@ def _check_out(out: Path) -> None:
 
 @contextmanager
 def one_line_errors() -> Iterator[None]:
-    """Around code that reads the user's files: report a mistake in them without a traceback."""
+    """Exit with a one-line message, not a traceback, on errors caused by the user's files."""
     try:
         yield
     except (OSError, ValueError) as error:
@@ -629,7 +629,7 @@ def one_line_errors() -> Iterator[None]:
 
 
 def _place_of(error: Exception) -> str:
-    """The line of this file that has caused an error, if that may be a bug."""
+    """Return " (plain.py:LINE)" for an error that may be a bug, or "" for an expected error."""
     calls = traceback.extract_tb(error.__traceback__)
     call = [it for it in calls if it.filename == calls[0].filename][-1]
     is_message = isinstance(error, OSError) or (call.line or "").startswith("raise")
@@ -637,7 +637,7 @@ def _place_of(error: Exception) -> str:
 
 
 def _exit_interrupted(path: Path) -> None:
-    """After Ctrl-C. path: of the checkpoint."""
+    """Handle Ctrl-C: print which step is saved in the checkpoint at `path`, then exit."""
     saved = torch.load(path, "cpu", weights_only=True, mmap=True) if path.exists() else {}
     resume = f"step {saved.get('step')} is saved: run the same command to resume"
     _print(f"plain.py: interrupted; {resume if saved else 'no step is saved yet'}")
@@ -650,7 +650,7 @@ def _exit_interrupted(path: Path) -> None:
 
 
 def save_checkpoint(checkpoint: dict[str, Any], path: Path) -> None:
-    """Replace the file at once: a run that is killed leaves the old checkpoint or the new one."""
+    """Save atomically, so that a killed run leaves either the old checkpoint or the new one."""
     with open(f"{path}.tmp", "wb") as file:
         torch.save(checkpoint, file)
         file.flush()
@@ -687,7 +687,7 @@ class _LossLog:
         self.skips_in_a_row = (self.skips_in_a_row + 1) * skipped
 
     def write(self, step: int, lr: float) -> None:
-        """Send the means since the last call to the terminal and to TensorBoard."""
+        """Log the mean losses since the last call to the terminal and to TensorBoard."""
         mean_loss = torch.stack(self.losses).nanmean().item()
         skip_count = int(torch.stack(self.skips).sum())
         note = f"  {skip_count} skipped: not finite" if skip_count else ""
@@ -706,7 +706,7 @@ class _LossLog:
 def write_scalars(
     writer: SummaryWriter, step: int, loss: float, lr: float, history: list[Batch]
 ) -> None:
-    """Write `loss`, `lr` and the tags of train.py. The terms are means over rank 0's batches."""
+    """Log `loss`, `lr` and train.py's TensorBoard tags. Loss terms are averaged on rank 0 only."""
     values = {}
     for name in history[0]:
         values[f"loss/{name}"] = torch.stack([terms[name] for terms in history]).nanmean().item()
@@ -736,7 +736,7 @@ def _print_summary(model: nn.Module, recipe: Recipe, world_size: int, device: to
 
 
 def _print_resume(path: Path, saved: dict[str, Any], recipe: Recipe, steps: int | None) -> None:
-    """Warn if the length of the run changes although --steps was not given."""
+    """Print the resumed step. Warn if the total number of steps changes without --steps."""
     _print(f"resuming {path} after step {saved['step']}")
     planned = saved.get("recipe", {}).get("steps", "N")  # earlier versions did not store it
     if steps is None and planned != recipe["steps"]:
@@ -747,11 +747,11 @@ def _print_resume(path: Path, saved: dict[str, Any], recipe: Recipe, steps: int 
 # ------------------------------------------------------------------------ earlier versions
 
 EARLIER: Recipe = {"init": None}  # for checkpoints of earlier versions, which store no recipe
-_ADDED: Recipe = {"allow_random_backbone": True}  # for runs that began before this entry existed
+_ADDED: Recipe = {"allow_random_backbone": True}  # for older runs that lack this key
 
 
 if __name__ == "__main__":
     try:
-        model, optimizer = main()  # to look at after `python -i`
+        model, optimizer = main()  # kept for inspection with `python -i`
     except KeyboardInterrupt:
         _exit_interrupted(parse_args().out / "model.pt")

@@ -5,8 +5,8 @@ from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-if "." in __name__:  # copied into a package of another project
-    with suppress(ImportError):  # the network alone, without common/
+if "." in __name__:  # this folder was copied into another project's package
+    with suppress(ImportError):  # common/ is absent if only the network was copied
         from ..common.vendored import use_common_beside
 
         use_common_beside(__name__)

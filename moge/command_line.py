@@ -16,10 +16,10 @@ from common.options import presets
 from common.sets.opened import RunData
 from common.zoo.ancestry import ancestor_of
 
-_ALL, _TRAIN, _VAL = ".index.txt", ".train.txt", ".val.txt"  # as `convert` writes them
+_ALL, _TRAIN, _VAL = ".index.txt", ".train.txt", ".val.txt"  # index files written by `convert`
 _MEASURED = {"name": "own", "label_type": "sfm", "finite_depth_mask": "only_known"}
-_ENCODER_WORDS = ("backbone", "encoder", "*blocks", "lora")  # in the patterns of its group
-_LAYER = "encoder.backbone.blocks.0.attn.qkv"  # one that LoRA adapts
+_ENCODER_WORDS = ("backbone", "encoder", "*blocks", "lora")  # identify the encoder's param group
+_LAYER = "encoder.backbone.blocks.0.attn.qkv"  # an example of a layer that LoRA adapts
 _HINTS = {
     "length": "moge does not count epochs; --steps sets the length of the schedule",
     "schedule": "the warm-up and the decay are in the section lr_scheduler; with own.yaml, in the"
@@ -94,7 +94,7 @@ def _set_val(cfg: Config, val: Given) -> None:
 
 
 def _listed(root: str, index: str) -> set[str]:
-    """The instances in an index, which may be missing or empty."""
+    """Returns the instance names in an index file, or an empty set if the file is missing."""
     path = inside(root, index)
     lines = storage.read_text(Path(path)).splitlines() if path else []
     return {line.strip() for line in lines} - {""}
@@ -116,15 +116,15 @@ def _set_rate(cfg: Config, rate: Given) -> None:
 
 
 def _encoder_group(cfg: Config) -> int:
-    """The index of the encoder's group in `optimizer.params`; its length if there is none."""
+    """Returns the index of the encoder's group in `optimizer.params`, else the number of groups."""
     groups = cfg.optimizer.params
     patterns = [(group.get("params") or {}).get("include", ["*"]) for group in groups]
     if len(groups) > 1 and any(map(_names_encoder, patterns[1])):
-        return 1  # with whatever else it has
+        return 1  # even if the group also contains other parameters
     if named := groups_naming(cfg, _ENCODER_WORDS):
         return named[0]
     if len(groups) > 1 and patterns[1] == ["*"]:
-        return 1  # all that the first group leaves
+        return 1  # the catch-all for parameters that are not in the first group
     return len(groups)
 
 
@@ -134,8 +134,10 @@ def _names_encoder(pattern: str) -> bool:
 
 
 def _group_of_resumed_run(cfg: Config, rate: float) -> int | None:
-    """The group that has this `encoder_lr` in the run to resume; versions 0.10 and 0.11 chose it by
-    other rules. None for a new run, and where that does not show.
+    """Returns the index of the parameter group that has the `encoder_lr` `rate` in the resumed run.
+
+    Versions 0.10 and 0.11 chose that group by different rules. Returns None for a new run, for a
+    run of a later version, or if the stored config does not identify the group.
     """
     run = presets.resumed_run(cfg, config.read)
     stored = config.find(run.options, "optimizer.params") if run else None
@@ -146,7 +148,8 @@ def _group_of_resumed_run(cfg: Config, rate: float) -> int | None:
         return len(groups)
     if len(stored) != len(groups):
         return None
-    numbers = range(1 if cfg.last_given("optimizer.params.0.lr") else 0, len(groups))  # not --lr's
+    # Skip group 0 if --lr has set its learning rate
+    numbers = range(1 if cfg.last_given("optimizer.params.0.lr") else 0, len(groups))
     changed = [i for i in numbers if groups[i].get("lr") != stored[i].get("lr") == rate]
     return changed[0] if len(changed) == 1 else None
 
@@ -169,7 +172,7 @@ def check_encoder(model: Any, cfg: Config) -> None:
 
 
 def warn_of_idle_rate(cfg: Config, optimizer: Optimizer, warn: Callable[[str], None]) -> None:
-    """Warn of a typed `lr` whose group has nothing to train, as with `lora`."""
+    """Warns if `lr` is set on the command line but its parameter group is frozen, as with LoRA."""
     rate = cfg.last_given("optimizer.params.0.lr")
     if rate and rate.typed and all(group.get("entry") for group in optimizer.param_groups):
         remedy = "--encoder_lr sets the learning rate of the encoder and its LoRA adapter"
@@ -177,7 +180,10 @@ def warn_of_idle_rate(cfg: Config, optimizer: Optimizer, warn: Callable[[str], N
 
 
 def warn_of_single_rate(cfg: Config, model: Any, warn: Callable[[str], None]) -> None:
-    """Warn where the section `base` of an earlier own.yaml meets an encoder that trains."""
+    """Warns if the encoder trains at the decoder's learning rate.
+
+    This happens with the section `base` of an older own.yaml, which has a single parameter group.
+    """
     trains = not cfg.lora and any(weight.requires_grad for weight in model.backbone.parameters())
     if trains and cfg.init_section == "base" and len(cfg.optimizer.params) == 1:
         fault = f"the encoder trains at the decoder's learning rate, {cfg.optimizer.params[0].lr:g}"
@@ -187,7 +193,7 @@ def warn_of_single_rate(cfg: Config, model: Any, warn: Callable[[str], None]) ->
 def warn_of_low_resolution(
     cfg: Config, model: Any, last_step: int, warn: Callable[[str], None]
 ) -> None:
-    """Warn if the schedule ends before it trains at the resolution that it is validated at."""
+    """Warns if the schedule ends before training reaches the validation resolution."""
     fewest, most = model.num_tokens_range
     steps = cfg.low_resolution_training_steps
     lengths = [it.value for it in cfg.given if it.key == "steps" and not it.typed]
@@ -198,7 +204,7 @@ def warn_of_low_resolution(
 
 
 def idle_options(cfg: Config, model: Any, sets: RunData) -> Iterator[Idle]:
-    """For `warn_of_idle`."""
+    """Yields (option patterns, reason) for options that have no effect. See `warn_of_idle`."""
     yield from idle_entries(cfg)
     if cfg.data.image_sizes:
         yield "data.area_range data.aspect_ratio_range", "data.image_sizes is not null"

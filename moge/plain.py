@@ -40,7 +40,7 @@ from importlib.util import spec_from_file_location
 from pathlib import Path
 from typing import Any
 
-if __spec__ is None or not __spec__.parent:  # a script: import from the folder above
+if __spec__ is None or not __spec__.parent:  # run as a script: import from the parent folder
     sys.path[0] = str(Path(__file__).resolve().parents[1])
     __package__ = Path(__file__).resolve().parent.name
     __spec__ = spec_from_file_location(f"{__package__}.plain", __file__)
@@ -79,25 +79,25 @@ PUBLISHED: Recipe = {
     },
     "init": "facebook/dinov2-large",  # weights of the encoder
     "area": (250_000, 1_000_000),  # pixels per image, sampled for each batch
-    "aspect": (0.5, 2.0),  # width / height, likewise
-    "whole_frame": False,  # take that from the images, and show all of them; set by initial_model
+    "aspect": (0.5, 2.0),  # width / height, sampled for each batch
+    "whole_frame": False,  # use the images' aspect ratio and full view; set by initial_model
     "augment": True,  # zoom, flip, colours
-    "num_tokens": (1200, 2500),  # that the encoder resizes an image to, likewise
-    "low_resolution_steps": 50_000,  # until then, the fewest tokens
-    "label_type": "synthetic",  # how exact the depth is, see PATCH_LEVELS
+    "num_tokens": (1200, 2500),  # encoder tokens per image, sampled for each step
+    "low_resolution_steps": 50_000,  # use the minimum of num_tokens up to this step
+    "label_type": "synthetic",  # source of the depth, which sets the losses; see PATCH_LEVELS
     "only_known": ("sfm", "lidar"),  # label types whose pixels without depth do not train the mask
     "depth_unit": None,  # metres per unit of depth, for MoGe-2's scale; None: not metric
-    "preserve": None,  # outputs that stay as in --init; None: only where an image has no label
-    "align_resolution": 32,  # samples per side, from which the global loss finds scale and shift
+    "preserve": None,  # outputs to distil from --init; None: only where an image has no label
+    "align_resolution": 32,  # side of the grid on which the global loss fits scale and shift
     "patches": [(4, 16, 16), (16, 8, 256), (64, 4, 4096)],  # (level, align_resolution, count)
     "steps": 160_000,
     "batch_size": 2,  # images per GPU
     "accumulation": 16,  # gradient accumulation, in batches: 256 images on 8 GPUs
-    "lr": 1e-4,  # of the head
-    "encoder_lr_scale": 0.1,  # factor on it for the encoder
+    "lr": 1e-4,  # learning rate of the head
+    "encoder_lr_scale": 0.1,  # multiplies lr for the encoder
     "schedule": "halving",  # halving | linear, see set_lr
-    "encoder_wait": 1000,  # steps at a learning rate of 0, then as many of warm-up
-    "halve_every": 25_000,  # steps, after those
+    "encoder_wait": 1000,  # the encoder's lr is 0 for this many steps, then warms up for as many
+    "halve_every": 25_000,  # steps between halvings of the lr, after the encoder's warm-up
     "weight_decay": 0.01,
     "grad_clip": 1.0,  # global norm
     "ema_decay": 0.999,  # per step, for the exponential moving average (EMA) of the weights
@@ -131,14 +131,14 @@ TINY: Recipe = PUBLISHED | {
     "checkpointing": False,
     "workers": 1,
 }
-# What changes when --init is a MoGe-2
+# Recipe overrides for when --init is a MoGe-2 model
 VERSION_2: Recipe = {
     "align_resolution": 48,
     "patches": [(4, 24, 16), (16, 12, 256), (64, 6, 4096)],
 }
-# The rougher the depth, the fewer levels of "patches" have a local loss
+# Number of "patches" levels with a local loss, by label type: fewer for less accurate depth
 PATCH_LEVELS = {"synthetic": 3, "sfm": 2, "lidar": 1}
-MAX_SKIPS = 20  # steps in a row that are not finite, after which the run stops
+MAX_SKIPS = 20  # stop the run after this many consecutive non-finite steps
 
 
 # ------------------------------------------------------------------------ training loop
@@ -169,13 +169,13 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
     ema = {name: parameter.detach().clone() for name, parameter in trained.items()}
     if saved:
         _print_resume(path, saved, recipe, args.steps)
-        model.load_state_dict(saved.get("trained", {}), strict=False)  # "model" is their average
+        model.load_state_dict(saved.get("trained", {}), strict=False)  # "model" holds the EMA
         load_optimizer(optimizer, model, saved)
         if saved.get("scaler"):
             scaler.load_state_dict(saved["scaler"])
-    had_loss = saved.get("had_loss", bool(saved))  # in some step, a loss other than 0
+    had_loss = saved.get("had_loss", bool(saved))  # whether any step had a non-zero loss
     del saved
-    warnings.filterwarnings("ignore", "Grad strides do not match")  # DDP, of 1x1 convolutions
+    warnings.filterwarnings("ignore", "Grad strides do not match")  # from DDP, on 1x1 convolutions
     net = DistributedDataParallel(model, gradient_as_bucket_view=True) if world_size > 1 else model
     stream = _stream_batches(samples, recipe, start, rank, device)
 
@@ -184,7 +184,7 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
             batches = [next(stream) for _ in range(recipe["accumulation"])]
         if teacher:
             batches = [_with_targets(teacher, batch, recipe, step - 1) for batch in batches]
-        torch.manual_seed(hash((recipe["seed"], step, rank)))  # the same draws after a resume
+        torch.manual_seed(hash((recipe["seed"], step, rank)))  # reproducible after a resume
         set_lr(optimizer, step - 1, recipe)
         loss, skipped = train_step(net, batches, optimizer, scaler, recipe, step - 1, log.history)
         update_ema(ema, trained, step - 1, recipe["ema_decay"])
@@ -198,7 +198,7 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
                 sys.exit(f"plain.py: error: {MAX_SKIPS} skipped steps in a row: check data and lr")
         if rank == 0 and (step % recipe["save_every"] == 0 or is_last):
             checkpoint = {
-                "model": model.state_dict() | ema,  # what eval.py, infer.py and --init take
+                "model": model.state_dict() | ema,  # loaded by eval.py, infer.py and --init
                 "trained": {name: parameter.detach() for name, parameter in trained.items()},
                 "config": _stored_config(model, recipe),
                 "teacher": teacher.state_dict() if teacher else {},
@@ -241,14 +241,14 @@ def train_step(
         dist.all_reduce(loss)
         loss /= dist.get_world_size()
 
-    if torch.__version__ < "2.6":  # fused AdamW in 2.4 refuses channels-last 1x1 gradients
+    if torch.__version__ < "2.6":  # fused AdamW in 2.4 fails on channels-last 1x1 gradients
         for weight in net.parameters():
             if weight.grad is not None and weight.grad.stride() != weight.stride():
                 weight.grad = torch.empty_like(weight).copy_(weight.grad)
     scaler.unscale_(optimizer)
     grad_norm = nn.utils.clip_grad_norm_(net.parameters(), recipe["grad_clip"])
     skipped = ~(loss + grad_norm).isfinite()  # the same on all ranks
-    # As scaler.step does, but in bf16 too: fused AdamW reads the flag without a wait for the GPU
+    # Fused AdamW skips the update if found_inf, with no GPU sync. Like scaler.step, but in bf16 too
     optimizer.found_inf = skipped.float()  # pyright: ignore[reportAttributeAccessIssue]
     optimizer.step()
     scaler.update()
@@ -261,7 +261,7 @@ def train_step(
 def compute_loss(
     net: nn.Module, batch: Batch, recipe: Recipe, step: int = 0, history: list[Batch] | None = None
 ) -> Tensor:
-    """The network runs in 16 bits on a GPU, the loss always in float32.
+    """Return the loss, computed in float32. On a GPU the network runs in 16 bits.
 
     history: a list that receives the terms of the loss, for TensorBoard.
     """
@@ -276,16 +276,16 @@ def compute_loss(
 
     sky = batch["depth"].isinf()
     depth = batch["depth"] * (recipe["depth_unit"] or 1)
-    is_sensor = recipe["label_type"] in recipe.get("only_known", ())  # which does not mark the sky
+    is_sensor = recipe["label_type"] in recipe.get("only_known", ())  # the sky is not labelled
     masks = {"depth_mask_fin": depth.isfinite() if is_sensor else ~sky, "depth_mask_inf": sky}
     out, truth = planes(out, batch | {"depth": depth} | masks)
     if "mask" in protected:
         truth = with_sky_protected(out, truth)
 
-    # Points are compared after the best scale and shift, of the whole image and of patches
+    # Compare points after optimal scale and shift alignment, for the whole image and per patch
     whole = affine_invariant_global_loss(out, truth, align_resolution=recipe["align_resolution"])
     terms = {"global": whole["loss"]}
-    out["scale"] = whole["scale"]  # which that of a patch must resemble
+    out["scale"] = whole["scale"]  # a patch's scale must be close to this global scale
     for level, align_resolution, count in recipe["patches"][: PATCH_LEVELS[recipe["label_type"]]]:
         options = {"level": level, "align_resolution": align_resolution, "num_patches": count}
         terms[f"patch_{level}"] = affine_invariant_local_loss(out, truth, **options)["loss"]
@@ -296,7 +296,7 @@ def compute_loss(
         if recipe["label_type"] == "synthetic":
             terms["normal"] = normal_loss(out, truth)["loss"]
         terms["mask_l2"] = mask_l2_loss(out, truth)["loss"]
-    if "mask" in preserved:  # without sky, the mask would learn that everything is valid
+    if "mask" in preserved:  # without sky labels, the mask would learn that every pixel is valid
         terms |= {name: 0 * terms[name] for name in ("mask", "mask_l2") if name in terms}
     terms |= preserving
     if history is not None:
@@ -320,7 +320,7 @@ def version_2_terms(out: Batch, truth: Batch, recipe: Recipe) -> Batch:
     is_smooth = recipe["label_type"] != "lidar"
     if is_smooth:
         terms["normal"] = edge_loss(out, truth)["loss"]
-    # A head whose term does not apply gets a gradient of zero: DDP waits for all of them
+    # A head whose loss does not apply gets a zero gradient, because DDP needs one for every head
     if "normal" in out:
         normals = []
         for points in depth_to_points(truth["depth"], truth["intrinsics"]):
@@ -334,7 +334,7 @@ def version_2_terms(out: Batch, truth: Batch, recipe: Recipe) -> Batch:
 
 
 def amp_dtype(device: torch.device) -> torch.dtype | None:
-    """bf16 on a GPU that has it, fp16 on an older one (V100, T4), no autocast on a CPU."""
+    """Autocast dtype: bf16 if the GPU supports it, fp16 on older GPUs (V100, T4), None on a CPU."""
     if device.type != "cuda":
         return None
     has_bf16 = torch.cuda.is_bf16_supported(including_emulation=False)
@@ -355,8 +355,8 @@ def build_optimizer(model: nn.Module, recipe: Recipe) -> torch.optim.AdamW:
 
 
 def set_lr(optimizer: torch.optim.AdamW, step: int, recipe: Recipe) -> None:
-    """For step 0, 1, ... halving: the encoder waits for the random head to settle and warms up,
-    then both rates halve at intervals. linear: 1 % of warm-up, then a straight line to 0.
+    """Set the learning rates for the 0-based `step`. linear: 1 % warm-up, then linear decay to 0.
+    halving: encoder lr 0 while the new head settles, then warm-up; then both halve at intervals.
     """
     wait = recipe["encoder_wait"]
     for group in optimizer.param_groups:
@@ -373,7 +373,7 @@ def set_lr(optimizer: torch.optim.AdamW, step: int, recipe: Recipe) -> None:
 
 @torch.no_grad()
 def update_ema(ema: dict[str, Tensor], trained: dict[str, Tensor], step: int, decay: float) -> None:
-    """Move the averaged weights towards the trained ones; faster at first, to forget the start."""
+    """Update the EMA of the weights. The decay starts low, to forget the initial weights faster."""
     decay = min(decay, (1 + step) / (10 + step))
     torch._foreach_lerp_(list(ema.values()), list(trained.values()), 1 - decay)
 
@@ -382,14 +382,14 @@ def update_ema(ema: dict[str, Tensor], trained: dict[str, Tensor], step: int, de
 
 
 class Samples(Dataset):
-    """Images with depth. .train.txt, or else .index.txt, names one instance folder a line.
+    """Images with depth. .train.txt (or else .index.txt) lists one instance folder per line.
 
     INSTANCE/image.jpg
     INSTANCE/depth.png    16 bits, logarithmic: see `read_depth`
-    INSTANCE/meta.json    {"intrinsics": 3 x 3}, in widths and heights of the image
+    INSTANCE/meta.json    {"intrinsics": 3 x 3}, normalized by the image width and height
     """
 
-    whole_frame = False  # see the recipe
+    whole_frame = False  # see "whole_frame" in PUBLISHED
 
     def __init__(self, root: Path, size: tuple[int, int] = (480, 640), augment: bool = False):
         names = read_index(root / ".train.txt")
@@ -422,8 +422,8 @@ class Samples(Dataset):
     def load(
         self, index: int, rng: np.random.Generator, size: tuple[int, int]
     ) -> dict[str, np.ndarray]:
-        """A view of this height and width: "image" (H, W, 3) uint8, "depth" (H, W), NaN where
-        unknown and infinite for sky, and "intrinsics" (3, 3).
+        """Return a crop of `size` (H, W): "image" (H, W, 3) uint8, "depth" (H, W), which is NaN
+        where unknown and infinite for sky, and "intrinsics" (3, 3).
         """
         folder = self.folders[index]
         image = read_image(folder / "image.jpg")
@@ -461,8 +461,8 @@ class Samples(Dataset):
 def _turned_to_middle(
     image: np.ndarray, depth: np.ndarray, K: np.ndarray
 ) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """What the camera sees when it turns to the middle of an image, which so becomes the principal
-    point. Beside the image, its border repeats and the depth is unknown.
+    """Rotate the camera to face the image centre, which becomes the principal point. Returns the
+    warped image, depth and K. Outside the source image, the border repeats and the depth is NaN.
     """
     height, width = depth.shape
     x, y, _ = np.linalg.solve(K, [0.5, 0.5, 1])
@@ -471,21 +471,21 @@ def _turned_to_middle(
     to_pixels = np.array([[width, 0, -0.5], [0, height, -0.5], [0, 0, 1]])
     H = to_pixels @ centred @ R @ np.linalg.inv(to_pixels @ K)
     v, u = np.ogrid[:height, :width]
-    depth = depth * (H[2, 0] * u + H[2, 1] * v + H[2, 2]).astype(np.float32)  # along the new axis
+    depth = depth * (H[2, 0] * u + H[2, 1] * v + H[2, 2]).astype(np.float32)  # in the new camera
     warp = partial(cv2.warpPerspective, M=H, dsize=(width, height))
     image = warp(image, borderMode=cv2.BORDER_REPLICATE)
     return image, warp(depth, flags=cv2.INTER_NEAREST, borderValue=math.nan), centred
 
 
 def read_index(path: Path) -> list[Path]:
-    """The instance folders that a text file names; none if there is no such file."""
+    """Return the instance folders listed in a text file, or [] if the file does not exist."""
     lines = path.read_text(encoding="utf-8-sig").splitlines() if path.is_file() else []
     lines = [line for line in lines if line.strip()]
     return [Path(line if (path.parent / line).is_dir() else line.strip()) for line in lines]
 
 
 def read_depth(path: Path) -> np.ndarray:
-    """(H, W) float32. Codes 1 to 65534 go from `near` to `far`, two text chunks of the PNG file."""
+    """Read (H, W) float32 depth. Codes 1 to 65534 span `near` to `far` (PNG text chunks)."""
     with Image.open(path) as file:
         code = np.asarray(file, np.float32)
         text: dict[Any, Any] = file.info
@@ -500,7 +500,7 @@ def read_depth(path: Path) -> np.ndarray:
 
 
 def read_intrinsics(path: Path) -> np.ndarray:
-    """(3, 3) in widths and heights of the image."""
+    """Read the (3, 3) intrinsics, normalized by the image width and height."""
     meta = json.loads(path.read_text(encoding="utf-8-sig"))
     K = np.array(meta.get("intrinsics", []), float)
     if K.shape != (3, 3) or not (0 < K[0, 2] < 1 and 0 < K[1, 2] < 1):
@@ -513,7 +513,7 @@ def read_intrinsics(path: Path) -> np.ndarray:
 def read_image(path: Path) -> np.ndarray:
     """(H, W, 3) uint8 RGB."""
     with Image.open(path) as image:
-        has_16_bits = ";16" in str(image.tile)  # Pillow keeps the high byte: dark, if 14 are used
+        has_16_bits = ";16" in str(image.tile)  # Pillow drops the low byte: 14-bit data is dark
         pixels = np.array(image.convert("RGB"))
         is_dark = has_16_bits and pixels.max() < 64
         if image.mode.startswith(("I", "F")) or (is_dark and not _uses_16_bits(path)):
@@ -522,23 +522,23 @@ def read_image(path: Path) -> np.ndarray:
 
 
 def _uses_16_bits(path: Path) -> bool:
-    """Whether one of 8 colour images in this one's folder needs more than 14 bits."""
+    """Whether any of up to 8 colour images sampled from `path`'s folder uses more than 14 bits."""
     files = sorted(path.parent.glob(f"*{path.suffix}"))
     images = (cv2.imread(str(file), cv2.IMREAD_UNCHANGED) for file in files[:: len(files) // 8 + 1])
     return any(it is not None and it.ndim == 3 and it[..., :3].max() >= 2**14 for it in images)
 
 
 def jitter_colors(images: np.ndarray, rng: np.random.Generator) -> np.ndarray:
-    """Change the brightness and gamma of uint8 images, all alike."""
+    """Apply the same random brightness and gamma change to all uint8 `images`."""
     brightness, gamma = rng.uniform(0.8, 1.25, 2)
     table = 255 * brightness * np.linspace(0, 1, 256) ** gamma
     return table.clip(0, 255).round().astype(np.uint8)[images]
 
 
 def get_batch(samples: Samples, recipe: Recipe, rank: int, index: int) -> Batch:
-    """A rank's batch number `index`. Nothing else decides what it holds, so resuming is exact."""
+    """Return batch `index` of `rank`. It is deterministic given the seed, so resuming is exact."""
     rng = np.random.default_rng([recipe["seed"], index, 1 + rank])
-    shared = np.random.default_rng([recipe["seed"], index])  # one area on all ranks: none waits
+    shared = np.random.default_rng([recipe["seed"], index])  # same area keeps ranks balanced
     area = shared.uniform(*recipe["area"])
     aspect = shared.uniform(*recipe["aspect"])
     samples.whole_frame = recipe.get("whole_frame", False)
@@ -546,7 +546,7 @@ def get_batch(samples: Samples, recipe: Recipe, rank: int, index: int) -> Batch:
     batch = []
     for item in items:
         try:
-            if samples.whole_frame and not batch:  # images of another shape are cropped to it
+            if samples.whole_frame and not batch:  # the first image sets the aspect ratio
                 aspect = samples.aspect(item)
             size = (round(math.sqrt(area / aspect)), round(math.sqrt(area * aspect)))
             batch.append(samples.load(item, rng, size))
@@ -558,7 +558,7 @@ def get_batch(samples: Samples, recipe: Recipe, rank: int, index: int) -> Batch:
 def _stream_batches(
     samples: Samples, recipe: Recipe, start: int, rank: int, device: torch.device
 ) -> Iterator[Batch]:
-    """The batches after step `start`, on the device. The loader's workers call `get_batch`."""
+    """Yield the batches after step `start`, on `device`. DataLoader workers call `get_batch`."""
     accumulation = recipe["accumulation"]
     indices: Any = range(start * accumulation, recipe["steps"] * accumulation)
     loader = DataLoader(
@@ -576,7 +576,7 @@ def _stream_batches(
 
 
 def _new_or_resumed_model(recipe: Recipe, saved: dict[str, Any], path: Path) -> tuple[MoGe, Recipe]:
-    """The network with the weights of the checkpoint `saved`, or else with its initial ones."""
+    """Return (model, recipe), with the weights of checkpoint `saved`, or else initial weights."""
     torch.manual_seed(recipe["seed"])  # the same initial weights on all ranks
     if saved:
         model = build_model(recipe)
@@ -594,7 +594,7 @@ def build_model(recipe: Recipe) -> MoGe:
 
 
 def initial_model(recipe: Recipe) -> tuple[MoGe, Recipe]:
-    """The network of a new run, and the recipe with the sizes that its weights bring along."""
+    """Return the model for a new run, and the recipe updated to match its initial weights."""
     if not recipe["init"]:
         return build_model(recipe), recipe | {"encoder_lr_scale": 1.0}
     weights, config = read_weights(find_file(recipe["init"]))
@@ -607,13 +607,13 @@ def initial_model(recipe: Recipe) -> tuple[MoGe, Recipe]:
         model = build_model(recipe)
         load_weights(model, weights, recipe["init"])
         recipe = recipe | {"num_tokens": model.num_tokens_range}
-        if recipe["steps"] <= recipe["encoder_wait"]:  # the head is trained: no need to wait for it
+        if recipe["steps"] <= recipe["encoder_wait"]:  # pretrained head: no need to wait for it
             recipe = recipe | {"encoder_wait": 0}
         if model.version == "v2" and not recipe["tiny"]:
             recipe = recipe | VERSION_2
         return model, recipe
 
-    # A DINOv2: the head is random
+    # DINOv2 weights initialize only the encoder; the head stays random
     weights = from_transformers(weights)
     if encoder := dinov2_name(weights):
         recipe = recipe | {"model": recipe["model"] | {"encoder": encoder, "encoder_options": None}}
@@ -623,8 +623,8 @@ def initial_model(recipe: Recipe) -> tuple[MoGe, Recipe]:
 
 
 def _with_preserved(model: MoGe, recipe: Recipe) -> Recipe:
-    """Fill in "preserve", for outputs without any ground truth, and "protect", for those that some
-    images may lack it for. Fine-tuning would otherwise damage them.
+    """Set which outputs to distil, so that fine-tuning does not degrade them: "preserve" lists the
+    outputs with no ground truth at all, "protect" the outputs that lack it in some images.
     """
     if recipe.get("preserve") is not None:
         return recipe
@@ -639,7 +639,7 @@ def _with_preserved(model: MoGe, recipe: Recipe) -> Recipe:
 
 
 def _teacher(model: MoGe, recipe: Recipe, saved: dict[str, Any]) -> MoGe | None:
-    """A frozen copy of the initial weights, to hold the outputs that lack labels."""
+    """Return a frozen copy of the initial model to distil unlabelled outputs from, or None."""
     if not (recipe.get("protect") or set(recipe["preserve"]) - {"mask"}):
         return None
     frozen = {id(value): value for value in model.parameters() if not value.requires_grad}
@@ -650,7 +650,7 @@ def _teacher(model: MoGe, recipe: Recipe, saved: dict[str, Any]) -> MoGe | None:
 
 
 def _with_targets(teacher: MoGe, batch: Batch, recipe: Recipe, step: int) -> Batch:
-    """A batch with each output of the teacher, as "first_NAME"."""
+    """Return `batch` with each output of the teacher added as "first_NAME"."""
     first = _predict(teacher, batch, recipe, step)
     return batch | {f"first_{name}": value for name, value in first.items()}
 
@@ -682,7 +682,7 @@ def parse_args() -> argparse.Namespace:
 
 
 def choose_recipe(args: argparse.Namespace, saved: dict[str, Any]) -> Recipe:
-    """The recipe above, or the one that a resumed run began with; the command line overrides it."""
+    """Return the default recipe, or the saved one when resuming, with command-line overrides."""
     recipe = TINY if args.tiny else PUBLISHED
     given = {key: value for key, value in vars(args).items() if value is not None}
     options = {key: value for key, value in given.items() if key in recipe}
@@ -701,7 +701,7 @@ def choose_recipe(args: argparse.Namespace, saved: dict[str, Any]) -> Recipe:
 
 def start_process() -> tuple[int, int, torch.device]:
     """Rank, world size and device of this process. torchrun starts one for each GPU."""
-    if "WORLD_SIZE" not in os.environ and "SLURM_PTY_PORT" not in os.environ:  # nor srun's shell
+    if "WORLD_SIZE" not in os.environ and "SLURM_PTY_PORT" not in os.environ:  # no srun --pty
         for tasks in ("SLURM_STEP_NUM_TASKS", "OMPI_COMM_WORLD_SIZE"):
             if int(os.environ.get(tasks, 1)) > 1:
                 raise ValueError(f"{tasks} > 1, and each would train alone: launch with torchrun")
@@ -712,7 +712,7 @@ def start_process() -> tuple[int, int, torch.device]:
     if gpus:
         device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", 0)) % gpus)
         torch.cuda.set_device(device)
-        torch.backends.cuda.enable_cudnn_sdp(False)  # it plans for a second at every new shape
+        torch.backends.cuda.enable_cudnn_sdp(False)  # it takes 1 s to plan for each new shape
     if world_size > 1:
         has_own_gpu = gpus >= int(os.environ.get("LOCAL_WORLD_SIZE", 1))
         dist.init_process_group("nccl" if has_own_gpu else "gloo")
@@ -720,7 +720,7 @@ def start_process() -> tuple[int, int, torch.device]:
 
 
 def _check_out(out: Path) -> None:
-    """Refuse a folder with weights that `--checkpoint OUT` would load instead of this run's."""
+    """Raise if `out` contains weights that `--checkpoint OUT` would load instead of this run's."""
     others = "model.safetensors", "pytorch_model.bin", "best.pt", "latest.pt", "checkpoint/*.pt"
     for pattern in others:
         for path in out.glob(pattern):
@@ -729,7 +729,7 @@ def _check_out(out: Path) -> None:
 
 @contextmanager
 def one_line_errors() -> Iterator[None]:
-    """Around code that reads the user's files: report a mistake in them without a traceback."""
+    """Exit with a one-line message, not a traceback, on errors caused by the user's files."""
     try:
         yield
     except (OSError, ValueError) as error:
@@ -741,7 +741,7 @@ def one_line_errors() -> Iterator[None]:
 
 
 def _place_of(error: Exception) -> str:
-    """The line of this file that has caused an error, if that may be a bug."""
+    """Return " (plain.py:LINE)" for an error that may be a bug, or "" for an expected error."""
     calls = traceback.extract_tb(error.__traceback__)
     call = [it for it in calls if it.filename == calls[0].filename][-1]
     is_message = isinstance(error, OSError) or (call.line or "").startswith("raise")
@@ -749,7 +749,7 @@ def _place_of(error: Exception) -> str:
 
 
 def _exit_interrupted(path: Path) -> None:
-    """After Ctrl-C. path: of the checkpoint."""
+    """Handle Ctrl-C: print which step is saved in the checkpoint at `path`, then exit."""
     saved = torch.load(path, "cpu", weights_only=True, mmap=True) if path.exists() else {}
     resume = f"step {saved.get('step')} is saved: run the same command to resume"
     _print(f"plain.py: interrupted; {resume if saved else 'no step is saved yet'}")
@@ -762,7 +762,7 @@ def _exit_interrupted(path: Path) -> None:
 
 
 def save_checkpoint(checkpoint: dict[str, Any], path: Path) -> None:
-    """Replace the file at once: a run that is killed leaves the old checkpoint or the new one."""
+    """Save atomically, so that a killed run leaves either the old checkpoint or the new one."""
     with open(f"{path}.tmp", "wb") as file:
         torch.save(checkpoint, file)
         file.flush()
@@ -771,7 +771,7 @@ def save_checkpoint(checkpoint: dict[str, Any], path: Path) -> None:
 
 
 def _stored_config(model: MoGe, recipe: Recipe) -> dict[str, Any]:
-    """The network's arguments. Inference takes its number of tokens from them."""
+    """Return the model arguments to save, with the trained token range, which inference uses."""
     trained = tuple(recipe["num_tokens"])
     if getattr(model, "num_tokens_range", trained) == trained:
         return recipe["model"]
@@ -807,7 +807,7 @@ class _LossLog:
         self.skips_in_a_row = (self.skips_in_a_row + 1) * skipped
 
     def write(self, step: int, lr: float) -> None:
-        """Send the means since the last call to the terminal and to TensorBoard."""
+        """Log the mean losses since the last call to the terminal and to TensorBoard."""
         mean_loss = torch.stack(self.losses).nanmean().item()
         skip_count = int(torch.stack(self.skips).sum())
         note = f"  {skip_count} skipped: not finite" if skip_count else ""
@@ -826,7 +826,7 @@ class _LossLog:
 def write_scalars(
     writer: SummaryWriter, step: int, loss: float, lr: float, history: list[Batch]
 ) -> None:
-    """Write `loss`, `lr` and the tags of train.py. The terms are means over rank 0's batches."""
+    """Log `loss`, `lr` and train.py's TensorBoard tags. Loss terms are averaged on rank 0 only."""
     values = {}
     for name in history[0]:
         values[f"loss/{name}"] = torch.stack([terms[name] for terms in history]).nanmean().item()
@@ -860,7 +860,7 @@ def _print_summary(model: nn.Module, recipe: Recipe, world_size: int) -> None:
 
 
 def _print_resume(path: Path, saved: dict[str, Any], recipe: Recipe, steps: int | None) -> None:
-    """Warn if the length of the run changes although --steps was not given."""
+    """Print the resumed step. Warn if the total number of steps changes without --steps."""
     _print(f"resuming {path} after step {saved['step']}")
     planned = saved.get("recipe", {}).get("steps", "N")  # earlier versions did not store it
     if steps is None and planned != recipe["steps"]:
@@ -870,8 +870,8 @@ def _print_resume(path: Path, saved: dict[str, Any], recipe: Recipe, steps: int 
 
 # ------------------------------------------------------------------------ earlier versions
 
-_EARLIER_STEPS = 1_000_000  # the default length once, which runs that began with it keep
-_ADDED: Recipe = {"only_known": (), "preserve": []}  # for runs that began before these existed
+_EARLIER_STEPS = 1_000_000  # former default number of steps; runs that started with it keep it
+_ADDED: Recipe = {"only_known": (), "preserve": []}  # for older runs that lack these keys
 # For checkpoints of earlier versions, which store no recipe
 EARLIER: Recipe = {
     "init": None,
@@ -891,6 +891,6 @@ def version_2_loss(out: Batch, truth: Batch, recipe: Recipe) -> Tensor:
 
 if __name__ == "__main__":
     try:
-        model, optimizer = main()  # to look at after `python -i`
+        model, optimizer = main()  # kept for inspection with `python -i`
     except KeyboardInterrupt:
         _exit_interrupted(parse_args().out / "model.pt")

@@ -18,7 +18,7 @@ from .training import old_runs
 from .weights import folder_of, unet_file
 
 _IMAGE_SIZE = "train_dataset.img_wh"
-_CROSS_DOMAIN = "*joint*"  # the layers between colours and normals
+_CROSS_DOMAIN = "*joint*"  # the attention layers between the colour and normal domains
 _HINTS = {
     "length": "--steps sets the length of the schedule, or --epochs with --steps null",
     "schedule": "--lr_scheduler selects the schedule, and --warmup_steps sets its warm-up",
@@ -45,7 +45,7 @@ def _translate(cfg: Config) -> bool:
 
 
 def _take_image_size(cfg: Config) -> None:
-    """Wonder3D's `img_wh` sets the resolution, except in a run that began while it was ignored."""
+    """Sets `data.resolution` from Wonder3D's `img_wh`, except in old runs that ignored that key."""
     size = cfg.ignored.get(_IMAGE_SIZE)
     is_square = isinstance(size, list) and len(size) == 2 and size[0] == size[1]
     if not is_square or size[0] == cfg.data.resolution or cfg.last_given("data.resolution"):
@@ -79,7 +79,10 @@ def _usual(cfg: Config) -> Usual:
 
 
 def fit_to_colours(cfg: Config, saved: Saved | None, warn: Callable[[str], None]) -> None:
-    """Train colours only if `--data` has no normals, like the output of `tools/data.py convert`."""
+    """Switches to colour-only training if `--data` has no normals.
+
+    The output of `tools/data.py convert` is one such data set.
+    """
     if cfg.data.pred_type not in ("joint", "mix") or "pred_type" in cfg.data.typed:
         return
     if cfg.debug or cfg.data.cache or cfg.data.root is None or is_class(cfg.data.root):
@@ -100,7 +103,7 @@ def fit_to_colours(cfg: Config, saved: Saved | None, warn: Callable[[str], None]
 
 
 def idle_options(cfg: Config, unet: Any) -> Iterator[Idle]:
-    """For `warn_of_idle`."""
+    """Yields (option patterns, reason) for options that have no effect. See `warn_of_idle`."""
     if cfg.val.objects == 0:
         yield "val.root", "val.objects is 0"
     if not any(weight.requires_grad for weight in unet.class_embedding.parameters()):

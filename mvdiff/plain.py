@@ -38,7 +38,7 @@ from itertools import chain
 from pathlib import Path
 from typing import Any
 
-if __spec__ is None or not __spec__.parent:  # a script: import from the folder above
+if __spec__ is None or not __spec__.parent:  # run as a script: import from the parent folder
     sys.path[0] = str(Path(__file__).resolve().parents[1])
     __package__ = Path(__file__).resolve().parent.name
     __spec__ = spec_from_file_location(f"{__package__}.plain", __file__)
@@ -68,25 +68,25 @@ Batch = dict[str, Tensor]
 
 # ------------------------------------------------------------------------ recipe
 
-# Stage 1: the whole UNet learns six views, of the colours or of the normals of each object
+# Stage 1: train the whole UNet to generate six views of an object, either colours or normals
 PUBLISHED: Recipe = {
     "tiny": False,
     "stage": 1,
     "model": {"cd_attention_mid": False},  # arguments of UNet; the others come with the weights
-    "init": "lambdalabs/sd-image-variations-diffusers",  # UNet; frozen: autoencoder and CLIP
-    "trained": "",  # only parameters with this in their name
-    "prediction_type": None,  # epsilon | v_prediction; None: as the weights have it
+    "init": "lambdalabs/sd-image-variations-diffusers",  # UNet, frozen autoencoder and CLIP
+    "trained": "",  # train only the parameters whose name contains this string
+    "prediction_type": None,  # epsilon | v_prediction; None: same as the initial weights
     "size": 256,  # side of the images, pixels
     "augment": True,  # a white, grey or black background
-    "drop_rate": 0.05,  # each: the input's CLIP embedding, its latent, or both are dropped
-    "snr_gamma": 5.0,  # of the min-SNR weights
-    "guidance": 3.0,  # for infer.py: its default, unless the initial weights have their own
-    "object_size": 0.54,  # for infer.py: an object's longer side / a rendering's, on average
+    "drop_rate": 0.05,  # probability of each case: drop the input's CLIP embedding, latent, or both
+    "snr_gamma": 5.0,  # gamma of the min-SNR loss weighting
+    "guidance": 3.0,  # default guidance scale for infer.py, unless the initial weights store one
+    "object_size": 0.54,  # for infer.py: mean ratio of an object's longer side to the image side
     "steps": 30_000,
     "batch_size": 32,  # objects per GPU
     "accumulation": 2,  # gradient accumulation, in batches: 512 objects on 8 GPUs
     "lr": 1e-4,
-    "camera_lr_scale": 10.0,  # factor on it for the camera embedding
+    "camera_lr_scale": 10.0,  # multiplies lr for the camera embedding
     "schedule": "constant",  # constant | cosine
     "warmup_steps": 100,
     "weight_decay": 0.01,
@@ -98,14 +98,14 @@ PUBLISHED: Recipe = {
     "log_every": 20,  # steps
     "save_every": 500,  # steps
 }
-# Stage 2: only new cross-domain attention trains, which lets colours and normals see each other
+# Stage 2: train only the new cross-domain attention between colours and normals
 STAGE_2: Recipe = {
     "stage": 2,
     "trained": "_joint_mid.",
     "steps": 20_000,
     "lr": 5e-5,
 }
-# Both stages in one, from scratch, on the small autoencoder and random image encoder of tiny/
+# Trains both stages at once from scratch, with tiny/'s small autoencoder and random image encoder
 TINY: Recipe = PUBLISHED | {
     "tiny": True,
     "model": {
@@ -131,7 +131,7 @@ TINY: Recipe = PUBLISHED | {
     "workers": 1,
 }
 TINY_PARTS = Path(__file__).parent / "tiny"
-MAX_SKIPS = 20  # steps in a row that are not finite, after which the run stops
+MAX_SKIPS = 20  # stop the run after this many consecutive non-finite steps
 
 
 # ------------------------------------------------------------------------ training loop
@@ -168,19 +168,19 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
     ema = {name: parameter.detach().clone() for name, parameter in trained.items()}
     if saved:
         _print_resume(path, saved, recipe, args.steps)
-        model.load_state_dict(saved.get("trained", {}), strict=False)  # "model" is their average
+        model.load_state_dict(saved.get("trained", {}), strict=False)  # "model" holds the EMA
         load_optimizer(optimizer, model, saved)
         if saved.get("scaler"):
             scaler.load_state_dict(saved["scaler"])
     del saved
-    warnings.filterwarnings("ignore", "Grad strides do not match")  # DDP, of 1x1 convolutions
+    warnings.filterwarnings("ignore", "Grad strides do not match")  # from DDP, on 1x1 convolutions
     net = DistributedDataParallel(model, gradient_as_bucket_view=True) if world_size > 1 else model
     stream = _stream_batches(samples, recipe, start, rank, device)
 
     for step in range(start + 1, recipe["steps"] + 1):
         with one_line_errors():
             batches = [next(stream) for _ in range(recipe["accumulation"])]
-        torch.manual_seed(hash((recipe["seed"], step, rank)))  # the same draws after a resume
+        torch.manual_seed(hash((recipe["seed"], step, rank)))  # reproducible after a resume
         set_lr(optimizer, step - 1, recipe)
         loss, skipped = train_step(net, frozen, batches, optimizer, scaler, recipe, log.history)
         update_ema(ema, trained, step - 1, recipe["ema_decay"])
@@ -193,7 +193,7 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
                 sys.exit(f"plain.py: error: {MAX_SKIPS} skipped steps in a row: check data and lr")
         if rank == 0 and (step % recipe["save_every"] == 0 or is_last):
             checkpoint = {
-                "model": model.state_dict() | ema,  # what eval.py, infer.py and --init take
+                "model": model.state_dict() | ema,  # loaded by eval.py, infer.py and --init
                 "trained": {name: parameter.detach() for name, parameter in trained.items()},
                 "config": recipe["model"],
                 "recipe": recipe,
@@ -232,14 +232,14 @@ def train_step(
         dist.all_reduce(loss)
         loss /= dist.get_world_size()
 
-    if torch.__version__ < "2.6":  # fused AdamW in 2.4 refuses channels-last 1x1 gradients
+    if torch.__version__ < "2.6":  # fused AdamW in 2.4 fails on channels-last 1x1 gradients
         for weight in net.parameters():
             if weight.grad is not None and weight.grad.stride() != weight.stride():
                 weight.grad = torch.empty_like(weight).copy_(weight.grad)
     scaler.unscale_(optimizer)
     grad_norm = nn.utils.clip_grad_norm_(net.parameters(), recipe["grad_clip"])
     skipped = ~(loss + grad_norm).isfinite()  # the same on all ranks
-    # As scaler.step does, but in bf16 too: fused AdamW reads the flag without a wait for the GPU
+    # Fused AdamW skips the update if found_inf, with no GPU sync. Like scaler.step, but in bf16 too
     optimizer.found_inf = skipped.float()  # pyright: ignore[reportAttributeAccessIssue]
     optimizer.step()
     scaler.update()
@@ -256,7 +256,7 @@ def compute_loss(
     recipe: Recipe = PUBLISHED,
     history: list[Batch] | None = None,
 ) -> Tensor:
-    """The networks run in 16 bits on a GPU, the noise and the loss always in float32.
+    """Return the loss. The noise and the loss are float32; on a GPU the networks run in 16 bits.
 
     history: a list that receives the terms of the loss, for TensorBoard.
     """
@@ -290,7 +290,7 @@ def compute_loss(
 
 
 def amp_dtype(device: torch.device) -> torch.dtype | None:
-    """bf16 on a GPU that has it, fp16 on an older one (V100, T4), no autocast on a CPU."""
+    """Autocast dtype: bf16 if the GPU supports it, fp16 on older GPUs (V100, T4), None on a CPU."""
     if device.type != "cuda":
         return None
     has_bf16 = torch.cuda.is_bf16_supported(including_emulation=False)
@@ -311,7 +311,7 @@ def build_optimizer(model: nn.Module, recipe: Recipe) -> torch.optim.AdamW:
 
 
 def set_lr(optimizer: torch.optim.AdamW, step: int, recipe: Recipe) -> None:
-    """For step 0, 1, ...: a linear warm-up, then a constant or a cosine to 0."""
+    """Set the learning rate for 0-based `step`: linear warm-up, then constant or cosine to 0."""
     lr_factor = min(1, (step + 1) / recipe["warmup_steps"])
     if recipe["schedule"] == "cosine":
         lr_factor *= (1 + math.cos(math.pi * step / recipe["steps"])) / 2
@@ -321,7 +321,7 @@ def set_lr(optimizer: torch.optim.AdamW, step: int, recipe: Recipe) -> None:
 
 @torch.no_grad()
 def update_ema(ema: dict[str, Tensor], trained: dict[str, Tensor], step: int, decay: float) -> None:
-    """Move the averaged weights towards the trained ones; faster at first, to forget the start."""
+    """Update the EMA of the weights. The decay starts low, to forget the initial weights faster."""
     decay = min(decay, (1 + step) / (10 + step))
     torch._foreach_lerp_(list(ema.values()), list(trained.values()), 1 - decay)
 
@@ -338,9 +338,9 @@ class Samples(Dataset):
     """
 
     def __init__(self, root: Path, size: int, augment: bool = False):
-        self.suffixes: dict[Path, str] = {}  # of the objects that were looked into
+        self.suffixes: dict[Path, str] = {}  # cache of each folder's image file extension
         self.folders = _list_folders(root)
-        # The first object shows the layout. The others are looked into when they are drawn
+        # Detect the layout from the first object. The others are checked only when sampled
         for folder in self.folders:
             if self.suffix(folder):
                 break
@@ -363,15 +363,15 @@ class Samples(Dataset):
         return self.load(index, np.random.default_rng(), DOMAINS)
 
     def suffix(self, folder: Path) -> str:
-        """That of an object's images; "" if a folder holds no object."""
+        """Return the file extension of the images in `folder`, or "" if it holds no object."""
         if folder not in self.suffixes:
             fronts = sorted(folder.glob("rgb_000_front.*"))
             self.suffixes[folder] = fronts[-1].suffix if fronts else ""
         return self.suffixes[folder]
 
     def usable(self, index: int) -> Path:
-        """This folder, or else the next one that holds an object."""
-        index = range(len(self))[index]  # IndexError past the end, which ends a `for` loop
+        """Return the folder at `index`, or the next folder with an object if that one has none."""
+        index = range(len(self))[index]  # raises IndexError if out of range, to end `for` loops
         for at in chain(range(index, len(self)), range(index)):
             if self.suffix(self.folders[at]):
                 return self.folders[at]
@@ -381,8 +381,8 @@ class Samples(Dataset):
     def load(
         self, index: int, rng: np.random.Generator, domains: tuple[str, ...]
     ) -> dict[str, np.ndarray]:
-        """An object in D domains, "normal" or "color": "pictures" (D, 6, 3, S, S) and the input
-        image "condition" (3, S, S), both in [-1, 1], and "camera" (D, 6, 10).
+        """Load an object in D `domains` ("normal" or "color"). Returns the target views "pictures"
+        (D, 6, 3, S, S) and the input "condition" (3, S, S), both in [-1, 1]; "camera" (D, 6, 10).
         """
         folder = self.usable(index)
         background = float(rng.choice([1, 0, -1])) if self.augment else 1.0
@@ -414,7 +414,7 @@ class Samples(Dataset):
 
 
 def _list_folders(folder: Path) -> list[Path]:
-    """The folders in a folder, sorted, without a file call for each of them."""
+    """Return the sorted subfolders of `folder`, without a stat call for each."""
     if not folder.is_dir():
         return []
     with os.scandir(folder) as entries:
@@ -422,7 +422,7 @@ def _list_folders(folder: Path) -> list[Path]:
 
 
 def read_square(path: Path, mode: str, size: int) -> np.ndarray:
-    """An image in a mode of Pillow, resized: float32 in [0, 1]."""
+    """Read a square image in Pillow mode `mode`, resized to `size`, as float32 in [0, 1]."""
     with Image.open(path) as image:
         if image.width != image.height or image.mode.startswith(("I", "F")):
             raise ValueError(f"{path.name} is not a square 8-bit image: use train.py")
@@ -431,7 +431,7 @@ def read_square(path: Path, mode: str, size: int) -> np.ndarray:
 
 
 def get_batch(samples: Samples, recipe: Recipe, rank: int, index: int) -> Batch:
-    """A rank's batch number `index`. Nothing else decides what it holds, so resuming is exact."""
+    """Return batch `index` of `rank`. It is deterministic given the seed, so resuming is exact."""
     rng = np.random.default_rng([recipe["seed"], index, 1 + rank])
     is_joint = recipe["model"]["cd_attention_mid"] or recipe["model"].get("cd_attention_last")
     batch = []
@@ -447,7 +447,7 @@ def get_batch(samples: Samples, recipe: Recipe, rank: int, index: int) -> Batch:
 def _stream_batches(
     samples: Samples, recipe: Recipe, start: int, rank: int, device: torch.device
 ) -> Iterator[Batch]:
-    """The batches after step `start`, on the device. The loader's workers call `get_batch`."""
+    """Yield the batches after step `start`, on `device`. DataLoader workers call `get_batch`."""
     accumulation = recipe["accumulation"]
     indices: Any = range(start * accumulation, recipe["steps"] * accumulation)
     loader = DataLoader(
@@ -465,7 +465,7 @@ def _stream_batches(
 
 
 def _new_or_resumed_model(recipe: Recipe, saved: dict[str, Any], path: Path) -> tuple[UNet, Recipe]:
-    """The network with the weights of the checkpoint `saved`, or else with its initial ones."""
+    """Return (model, recipe), with the weights of checkpoint `saved`, or else initial weights."""
     torch.manual_seed(recipe["seed"])  # the same initial weights on all ranks
     if saved:
         model = build_model(recipe)
@@ -485,7 +485,7 @@ def build_model(recipe: Recipe) -> UNet:
 
 
 def initial_model(recipe: Recipe) -> tuple[UNet, Recipe]:
-    """The network of a new run, and the recipe with the sizes that its weights bring along."""
+    """Return the model for a new run, and the recipe updated to match its initial weights."""
     if not recipe["init"]:
         if not recipe["tiny"]:
             raise ValueError("the autoencoder and CLIP need weights: pass them with --init")
@@ -500,7 +500,7 @@ def initial_model(recipe: Recipe) -> tuple[UNet, Recipe]:
             raise ValueError(f"{recipe['init']} needs stage 1 first: run without --stage")
         arguments["cd_attention_mid"] = True
 
-    # The input image's latent is concatenated with the noisy one. Its channels start at zero
+    # The input image's latent is concatenated to the noisy latent. New conv_in weights start at 0
     if "conv_in.weight" not in weights:
         raise ValueError(f"{recipe['init']}: unet/ contains no UNet: pass other weights")
     vae = arguments_of(AutoencoderKL, read_config(recipe["init"], "vae"), "vae")
@@ -512,7 +512,7 @@ def initial_model(recipe: Recipe) -> tuple[UNet, Recipe]:
 
     recipe = recipe | {"model": arguments, "prediction_type": config.get("prediction_type")}
     recipe["guidance"] = config.get("guidance", recipe["guidance"])
-    if config.get("steps", 1) > 1:  # not of a one-step model: all time steps are trained here
+    if config.get("steps", 1) > 1:  # ignore a one-step setting: this script trains all time steps
         recipe["sampling_steps"] = config["steps"]
     model = build_model(recipe)
     new_parts = [part for part in NEW_PARTS if not fnmatch.filter(weights, part)]
@@ -534,7 +534,7 @@ def load_frozen(source: str | Path, recipe: Recipe) -> tuple[Frozen, dict[str, d
 
 
 def read_config(source: str | Path, part: str) -> dict[str, Any]:
-    """The config of a part, in a folder of diffusers' layout or on Hugging Face."""
+    """Read the config of pipeline component `part` from a diffusers folder or Hugging Face."""
     return json.loads(find_part(source, part, [config_name(part)]).read_bytes())
 
 
@@ -550,7 +550,7 @@ def find_part(source: str | Path, part: str, files: list[str]) -> Path:
 
 
 def write_pipeline(out: Path, frozen: Frozen, configs: dict[str, dict], recipe: Recipe) -> None:
-    """Write all but the UNet's weights, in the layout that --checkpoint and --init take."""
+    """Write the pipeline, except the UNet's weights, in the layout for --checkpoint and --init."""
     sampling = {key: recipe[key] for key in ("guidance", "object_size")}
     sampling["prediction_type"] = frozen.diffusion.prediction_type
     if "sampling_steps" in recipe:
@@ -562,7 +562,7 @@ def write_pipeline(out: Path, frozen: Frozen, configs: dict[str, dict], recipe: 
     for part, name in files.items():
         path = out / part / name
         save_file(getattr(frozen, part).state_dict(), path, {"format": "pt"})  # for transformers
-        with suppress(OSError):  # some file systems have no modes
+        with suppress(OSError):  # some file systems have no permission bits
             shutil.copymode(path.with_name(config_name(part)), path)  # save_file ignores the umask
 
 
@@ -595,7 +595,7 @@ def parse_args() -> argparse.Namespace:
 
 
 def choose_recipe(args: argparse.Namespace, saved: dict[str, Any]) -> Recipe:
-    """The recipe above, or the one that a resumed run began with; the command line overrides it."""
+    """Return the default recipe, or the saved one when resuming, with command-line overrides."""
     recipe = TINY if args.tiny else PUBLISHED
     if args.stage == 2:
         recipe = recipe | STAGE_2
@@ -615,7 +615,7 @@ def choose_recipe(args: argparse.Namespace, saved: dict[str, Any]) -> Recipe:
 
 def start_process() -> tuple[int, int, torch.device]:
     """Rank, world size and device of this process. torchrun starts one for each GPU."""
-    if "WORLD_SIZE" not in os.environ and "SLURM_PTY_PORT" not in os.environ:  # nor srun's shell
+    if "WORLD_SIZE" not in os.environ and "SLURM_PTY_PORT" not in os.environ:  # no srun --pty
         for tasks in ("SLURM_STEP_NUM_TASKS", "OMPI_COMM_WORLD_SIZE"):
             if int(os.environ.get(tasks, 1)) > 1:
                 raise ValueError(f"{tasks} > 1, and each would train alone: launch with torchrun")
@@ -626,8 +626,8 @@ def start_process() -> tuple[int, int, torch.device]:
     if gpus:
         device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", 0)) % gpus)
         torch.cuda.set_device(device)
-        torch.backends.cuda.enable_cudnn_sdp(False)  # it plans for a second at every new shape
-        torch.backends.cudnn.benchmark = True  # all batches have one size
+        torch.backends.cuda.enable_cudnn_sdp(False)  # it takes 1 s to plan for each new shape
+        torch.backends.cudnn.benchmark = True  # all batches have the same shape
     if world_size > 1:
         has_own_gpu = gpus >= int(os.environ.get("LOCAL_WORLD_SIZE", 1))
         dist.init_process_group("nccl" if has_own_gpu else "gloo")
@@ -635,7 +635,7 @@ def start_process() -> tuple[int, int, torch.device]:
 
 
 def _check_out(out: Path) -> None:
-    """Refuse a folder with weights that `--checkpoint OUT` would load instead of this run's."""
+    """Raise if `out` contains weights that `--checkpoint OUT` would load instead of this run's."""
     others = "unet/*.safetensors", "unet/?*model.bin", "best.pt", "latest.pt", "checkpoint/*.pt"
     for pattern in others:
         for path in out.glob(pattern):
@@ -643,8 +643,8 @@ def _check_out(out: Path) -> None:
 
 
 def _check_parts(out: Path) -> None:
-    """Refuse to overwrite the parts of another pipeline."""
-    if any(out.glob("events.out.*")):  # this run wrote them, and stopped before its first save
+    """Raise ValueError if `out` already contains components of another pipeline."""
+    if any(out.glob("events.out.*")):  # they are from this run, which stopped before its first save
         return
     for part in ("unet", "vae", "image_encoder", "scheduler"):
         if (out / part).exists():
@@ -653,7 +653,7 @@ def _check_parts(out: Path) -> None:
 
 @contextmanager
 def one_line_errors() -> Iterator[None]:
-    """Around code that reads the user's files: report a mistake in them without a traceback."""
+    """Exit with a one-line message, not a traceback, on errors caused by the user's files."""
     try:
         yield
     except (OSError, ValueError) as error:
@@ -665,7 +665,7 @@ def one_line_errors() -> Iterator[None]:
 
 
 def _place_of(error: Exception) -> str:
-    """The line of this file that has caused an error, if that may be a bug."""
+    """Return " (plain.py:LINE)" for an error that may be a bug, or "" for an expected error."""
     calls = traceback.extract_tb(error.__traceback__)
     call = [it for it in calls if it.filename == calls[0].filename][-1]
     is_message = isinstance(error, OSError) or (call.line or "").startswith("raise")
@@ -673,7 +673,7 @@ def _place_of(error: Exception) -> str:
 
 
 def _exit_interrupted(path: Path) -> None:
-    """After Ctrl-C. path: of the checkpoint."""
+    """Handle Ctrl-C: print which step is saved in the checkpoint at `path`, then exit."""
     saved = torch.load(path, "cpu", weights_only=True, mmap=True) if path.exists() else {}
     resume = f"step {saved.get('step')} is saved: run the same command to resume"
     _print(f"plain.py: interrupted; {resume if saved else 'no step is saved yet'}")
@@ -686,7 +686,7 @@ def _exit_interrupted(path: Path) -> None:
 
 
 def save_checkpoint(checkpoint: dict[str, Any], path: Path) -> None:
-    """Replace the file at once: a run that is killed leaves the old checkpoint or the new one."""
+    """Save atomically, so that a killed run leaves either the old checkpoint or the new one."""
     with open(f"{path}.tmp", "wb") as file:
         torch.save(checkpoint, file)
         file.flush()
@@ -723,7 +723,7 @@ class _LossLog:
         self.skips_in_a_row = (self.skips_in_a_row + 1) * skipped
 
     def write(self, step: int, lr: float) -> None:
-        """Send the means since the last call to the terminal and to TensorBoard."""
+        """Log the mean losses since the last call to the terminal and to TensorBoard."""
         mean_loss = torch.stack(self.losses).nanmean().item()
         skip_count = int(torch.stack(self.skips).sum())
         note = f"  {skip_count} skipped: not finite" if skip_count else ""
@@ -742,7 +742,7 @@ class _LossLog:
 def write_scalars(
     writer: SummaryWriter, step: int, loss: float, lr: float, history: list[Batch]
 ) -> None:
-    """Write `loss`, `lr` and the tags of train.py. The terms are means over rank 0's batches."""
+    """Log `loss`, `lr` and train.py's TensorBoard tags. Loss terms are averaged on rank 0 only."""
     values = {}
     for name in history[0]:
         values[f"loss/{name}"] = torch.stack([terms[name] for terms in history]).nanmean().item()
@@ -771,7 +771,7 @@ def _print_summary(model: nn.Module, recipe: Recipe, world_size: int) -> None:
 
 
 def _print_resume(path: Path, saved: dict[str, Any], recipe: Recipe, steps: int | None) -> None:
-    """Warn if the length of the run changes although --steps was not given."""
+    """Print the resumed step. Warn if the total number of steps changes without --steps."""
     _print(f"resuming {path} after step {saved['step']}")
     planned = saved.get("recipe", {}).get("steps", "N")  # earlier versions did not store it
     if steps is None and planned != recipe["steps"]:
@@ -795,6 +795,6 @@ EARLIER: Recipe = {
 
 if __name__ == "__main__":
     try:
-        model, optimizer = main()  # to look at after `python -i`
+        model, optimizer = main()  # kept for inspection with `python -i`
     except KeyboardInterrupt:
         _exit_interrupted(parse_args().out / "unet" / "model.bin")

@@ -1,4 +1,4 @@
-"""Relative poses without training, to compare with: SIFT matches and their essential matrix."""
+"""A training-free baseline for relative poses: SIFT matches and the essential matrix."""
 
 from itertools import combinations
 
@@ -7,13 +7,15 @@ import numpy as np
 
 
 def essential_motions(views: list[tuple[np.ndarray, np.ndarray]]) -> np.ndarray:
-    """Motions (n, 4, 4) from the first to the second camera of all pairs of views, each an image
-    and its intrinsics. Translations have length 1; where too little matches, the identity.
+    """Returns the relative pose (n, 4, 4) from the first to the second camera of each view pair.
+
+    views: (image, intrinsics) tuples. Translations have length 1. A pair with too few matches gets
+    the identity.
     """
     found = []
     for image, K in views:
         places, features = sift(image)
-        if len(places):  # as of a camera with focal length 1
+        if len(places):  # convert to normalized camera coordinates
             places = cv2.undistortPoints(places[:, None], K.astype(np.float64), None)[:, 0]
         found.append((places, features))
     pixel = 1 / views[0][1][0, 0]
@@ -25,24 +27,24 @@ def essential_motions(views: list[tuple[np.ndarray, np.ndarray]]) -> np.ndarray:
 
 
 def sift(image: np.ndarray, most: int = 0) -> tuple[np.ndarray, np.ndarray | None]:
-    """Places (n, 2) in pixels and features (n, 128) of the points that SIFT finds; 0: all."""
+    """Returns SIFT keypoints (n, 2) in pixels and descriptors (n, 128). most=0 means no limit."""
     grey = cv2.cvtColor(image, cv2.COLOR_RGB2GRAY)
-    # Without the option, all places are a quarter of a pixel too far to the right and below.
+    # Without enable_precise_upscale, keypoints are off by a quarter pixel to the right and down.
     finder = cv2.SIFT.create(most, enable_precise_upscale=True)
     points, features = finder.detectAndCompute(grey, None)
     return np.array([point.pt for point in points]).reshape(-1, 2), features
 
 
 def matched(first: tuple, second: tuple) -> tuple[np.ndarray, np.ndarray]:
-    """Numbers (n,) of what `sift` finds in both views, in the first and in the second."""
+    """Matches two results of `sift`. Returns the keypoint indices (n,) in `first` and `second`."""
     if min(len(first[0]), len(second[0])) < 2:
         return np.empty(0, int), np.empty(0, int)
     features, others = first[1], second[1]
     doubled = -2 * others.T
     norms = np.einsum("...i,...i", others, others)
     found = []
-    closest = np.full(len(others), np.inf)  # to each of the others
-    # Squared distances of some at a time: the matches of cv2.BFMatcher, in a tenth of its time
+    closest = np.full(len(others), np.inf)  # smallest squared distance to each of `others`
+    # Squared distances in chunks. Gives the same matches as cv2.BFMatcher in a tenth of the time.
     for part in np.array_split(features, len(features) // 256 + 1):
         squares = part @ doubled
         squares += np.einsum("...i,...i", part, part)[:, None]
@@ -59,8 +61,10 @@ def matched(first: tuple, second: tuple) -> tuple[np.ndarray, np.ndarray]:
 
 
 def motion(a: np.ndarray, b: np.ndarray, threshold: float) -> tuple[np.ndarray, np.ndarray]:
-    """The motion (4, 4) from one camera to another, and which points fit it (n,). a, b: places (n,
-    2) as seen with focal length 1; threshold: of RANSAC, in their unit.
+    """Returns the relative pose (4, 4) from camera a to camera b, and the inlier mask (n,).
+
+    a, b: matched points (n, 2) in normalized camera coordinates (focal length 1).
+    threshold: the RANSAC threshold, in the same coordinates.
     """
     pose = np.eye(4)
     E, fits = essential_matrix(a, b, threshold)

@@ -12,7 +12,7 @@ from common.options.usual import Usual
 from common.zoo.ancestry import ancestor_of
 
 _RANDOM = "data.random_resolution"
-_SAMPLES = 20  # to validate on if the config has none, as in own.yaml
+_SAMPLES = 20  # number of validation samples if the config sets none; the same as in own.yaml
 _HINTS = {
     "length": "--steps sets the length of the schedule, or --epochs with --iters_per_epoch",
     "schedule": "pi3 has a fixed schedule, cosine without warm-up; see rate_at in train.py",
@@ -43,7 +43,10 @@ def _translate(cfg: Config) -> None:
 
 
 def _set_random_resolution(cfg: Config, switch: Given) -> None:
-    """The official switch wins over a size in the same file or command line, in either order."""
+    """Applies the official option `train.random_reslution`.
+
+    If true, it overrides a `data.resolution` from the same file or command line, in either order.
+    """
     size = cfg.last_given("data.resolution")
     if switch.value and size and size.file == switch.file:
         cfg.data.resolution = None
@@ -67,10 +70,10 @@ def _set_data(cfg: Config, data: Given) -> None:
 
     if cfg.last_given("val.root") or "test_root" not in section:
         return
-    if section.test_root and Path(section.test_root) != former:  # a set of its own
+    if section.test_root and Path(section.test_root) != former:  # a separate validation set
         return
     held_out = inside(section.root, "val")
-    if section.test_root or name != "folder":  # `open_split` finds that of a folder
+    if section.test_root or name != "folder":  # for `folder`, `open_split` finds the split itself
         put_default(cfg, data, f"data.{name}.test_root", held_out)
     if held_out and not _in_use(cfg.val.samples):
         put_default(cfg, data, f"val.samples.{name}", _SAMPLES)
@@ -94,7 +97,7 @@ def _in_use(amounts: Config) -> list[str]:
 
 
 def idle_options(cfg: Config) -> Iterator[Idle]:
-    """For `warn_of_idle`."""
+    """Yields (option patterns, reason) for options that have no effect. See `warn_of_idle`."""
     for name, weight in cfg.data.weights.items():
         is_validated = cfg.val.samples[name] and not cfg.data[name].get("test_root")
         if not weight and not is_validated:
@@ -140,7 +143,7 @@ def _usual(cfg: Config) -> Usual:
 
 
 def _convert(name: str, value: Any) -> tuple[str, Any]:
-    """Official files have a list of image sizes, and a switch for sampling them."""
+    """Converts the official configs' list of image sizes and random-resolution flag to our keys."""
     is_one_of_many = isinstance(value, list) and len(value) == 1 and isinstance(value[0], list)
     if name.endswith(".resolution") and is_one_of_many:
         return name, value[0]

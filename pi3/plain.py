@@ -40,7 +40,7 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import Any
 
-if __spec__ is None or not __spec__.parent:  # a script: import from the folder above
+if __spec__ is None or not __spec__.parent:  # run as a script: import from the parent folder
     sys.path[0] = str(Path(__file__).resolve().parents[1])
     __package__ = Path(__file__).resolve().parent.name
     __spec__ = spec_from_file_location(f"{__package__}.plain", __file__)
@@ -73,18 +73,18 @@ PUBLISHED: Recipe = {
     "init": "facebook/VGGT-1B",  # weights of the encoder and the decoder
     "freeze_encoder": True,
     "size": (224, 224),  # height and width of a view, pixels
-    "whole_frame": False,  # as many pixels, in the shape of the images; set by initial_model
+    "whole_frame": False,  # keep the images' aspect ratio, at the same area; set by initial_model
     "views": (2, 24),  # per sample, sampled for each batch
-    # By layout, own or TartanAir: frames per view of the window that a sample's views come from,
-    # and the share of samples that take them from the whole sequence instead
+    # Views are sampled from a window of frames. For each layout (ours, TartanAir): the window's
+    # length per view, and the fraction of samples that use the whole sequence instead
     "windows": {"color": (20, 0.1), "image_left": (6, 0.0)},
     "augment": True,  # zoom, colours
     "steps": 64_000,  # 80 epochs of 800
     "batch_size": 64,  # IMAGES per GPU: as many samples as fit
     "accumulation": 1,  # gradient accumulation, in batches
-    "lr": 5e-5,  # peak of a cosine
+    "lr": 5e-5,  # peak of the cosine schedule
     "warmup": 0.0,  # fraction of the steps
-    "beta1": (0.85, 0.95),  # of AdamW, at the start and at the end
+    "beta1": (0.85, 0.95),  # AdamW's beta1 at the start and at the end of the run
     "weight_decay": 0.05,  # not on biases and other vectors
     "grad_clip": 1.0,  # global norm
     "clip_loss": 10.0,  # a batch with a larger loss gives no gradient
@@ -123,13 +123,13 @@ TINY: Recipe = PUBLISHED | {
 LOSS = {
     "points": 1.0,
     "normals": 1.0,
-    "translation": 10.0,  # of relative poses
+    "translation": 10.0,  # translation error of the relative poses
     "rotation": 0.1,
     "global_points": 1.0,  # only for a network with that head
 }
 IMAGES = (".png", ".jpg", ".jpeg", ".webp")
-MAX_SKIPS = 20  # steps in a row that are not finite, after which the run stops
-_FAR = 1000  # a first camera beyond this becomes the origin: float32 rounds UTM to half a metre
+MAX_SKIPS = 20  # stop the run after this many consecutive non-finite steps
+_FAR = 1000  # recentre on the first camera if it is farther out: float32 rounds UTM to 0.5 m
 
 
 # ------------------------------------------------------------------------ training loop
@@ -160,7 +160,7 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
         load_optimizer(optimizer, model, saved)
         if saved.get("scaler"):
             scaler.load_state_dict(saved["scaler"])
-    had_loss = saved.get("had_loss", bool(saved))  # in some step, a loss other than 0
+    had_loss = saved.get("had_loss", bool(saved))  # whether any step had a non-zero loss
     del saved
     net = DistributedDataParallel(model, gradient_as_bucket_view=True) if world_size > 1 else model
     stream = _stream_batches(samples, recipe, start, rank, device)
@@ -168,7 +168,7 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
     for step in range(start + 1, recipe["steps"] + 1):
         with one_line_errors():
             batches = [next(stream) for _ in range(recipe["accumulation"])]
-        torch.manual_seed(hash((recipe["seed"], step, rank)))  # the same draws after a resume
+        torch.manual_seed(hash((recipe["seed"], step, rank)))  # reproducible after a resume
         set_lr(optimizer, step - 1, recipe)
         loss, skipped = train_step(net, batches, optimizer, scaler, recipe, log.history)
         log.add(loss, skipped)
@@ -228,7 +228,7 @@ def train_step(
     scaler.unscale_(optimizer)
     grad_norm = nn.utils.clip_grad_norm_(net.parameters(), recipe["grad_clip"])
     skipped = ~(loss + grad_norm).isfinite()  # the same on all ranks
-    # As scaler.step does, but in bf16 too: fused AdamW reads the flag without a wait for the GPU
+    # Fused AdamW skips the update if found_inf, with no GPU sync. Like scaler.step, but in bf16 too
     optimizer.found_inf = skipped.float()  # pyright: ignore[reportAttributeAccessIssue]
     optimizer.step()
     scaler.update()
@@ -239,7 +239,7 @@ def train_step(
 
 
 def compute_loss(net: nn.Module, batch: Batch, history: list[Batch] | None = None) -> Tensor:
-    """The network runs in 16 bits on a GPU, the loss always in float32.
+    """Return the loss, computed in float32. On a GPU the network runs in 16 bits.
 
     history: a list that receives the terms of the loss, for TensorBoard.
     """
@@ -260,7 +260,7 @@ def compute_loss(net: nn.Module, batch: Batch, history: list[Batch] | None = Non
 
 
 def amp_dtype(device: torch.device) -> torch.dtype | None:
-    """bf16 on a GPU that has it, fp16 on an older one (V100, T4), no autocast on a CPU."""
+    """Autocast dtype: bf16 if the GPU supports it, fp16 on older GPUs (V100, T4), None on a CPU."""
     if device.type != "cuda":
         return None
     has_bf16 = torch.cuda.is_bf16_supported(including_emulation=False)
@@ -281,7 +281,7 @@ def build_optimizer(model: nn.Module, recipe: Recipe) -> torch.optim.AdamW:
 
 
 def set_lr(optimizer: torch.optim.AdamW, step: int, recipe: Recipe) -> None:
-    """For step 0, 1, ...: a cosine to 0, while AdamW's first beta rises."""
+    """Set the learning rate (cosine decay to 0) and AdamW's rising beta1 for the 0-based `step`."""
     cosine = (1 + math.cos(math.pi * step / recipe["steps"])) / 2
     warmup_steps = max(1, recipe["warmup"] * recipe["steps"])
     lr_factor = min(cosine, (step + 1) / warmup_steps)
@@ -295,7 +295,7 @@ def set_lr(optimizer: torch.optim.AdamW, step: int, recipe: Recipe) -> None:
 
 
 class _ImageLists:
-    """The images of each folder, listed when they are asked for: ScanNet has 2.5 million."""
+    """Lists each folder's images lazily, because ScanNet has 2.5 million images."""
 
     def __init__(self, folders: list[Path]):
         self.folders = folders
@@ -310,16 +310,16 @@ class _ImageLists:
 class Samples(Dataset):
     """Sequences of images with depth and cameras, in TartanAir's layout or in this one:
 
-    NAME/color/X.jpg       X: numbers or times, which give the order
+    NAME/color/X.jpg       X: frame number or timestamp, which sets the order
     NAME/depth/X.png       millimetres; or metres as .npy or .tif
     NAME/pose/X.txt        4x4 or 3x4, camera to world, OpenCV's axes
     NAME/intrinsics.txt    or intrinsics/X.txt: 3x3 or fx fy cx cy, in pixels of the image
 
-    Pixel centres are at whole numbers. Frames are checked when they are drawn: those without depth
+    Pixel centres are at integer coordinates. Frames are checked when sampled: frames without depth
     or a finite pose are left out.
     """
 
-    whole: tuple[int, int] | None = None  # width and height of the frames that are not cropped
+    whole: tuple[int, int] | None = None  # frames of this (width, height) are resized, not cropped
 
     def __init__(
         self,
@@ -354,7 +354,7 @@ class Samples(Dataset):
         return self.load(index, np.random.default_rng(), self.views)
 
     def accepts(self, file: Path) -> bool:
-        """Whether a frame can be used. Each process warns of the first one that cannot."""
+        """Return whether a frame is usable. Each process warns about its first unusable frame."""
         if file.parent.name != "color" or is_usable(file):
             return True
         if not self.left_out:
@@ -367,8 +367,8 @@ class Samples(Dataset):
         return len(list(islice(filter(self.accepts, self.files[index]), 2))) == 2
 
     def usable(self, index: int) -> int:
-        """This sequence, or else the next one that has two usable frames."""
-        index = range(len(self))[index]  # IndexError past the end, which ends a `for` loop
+        """Return the index of the first sequence from `index` on that has two usable frames."""
+        index = range(len(self))[index]  # raises IndexError if out of range, to end `for` loops
         for at in chain(range(index, len(self)), range(index)):
             if self.has_two_frames(at):
                 return at
@@ -381,14 +381,14 @@ class Samples(Dataset):
             return image.size
 
     def shaped_like(self, index: int) -> "Samples":
-        """These samples, in the size that inference gives the frames of a sequence."""
+        """Return a copy of the data set that resizes frames as inference would sequence `index`."""
         shaped = copy.copy(self)
         shaped.whole = self.shape(index)
         shaped.size = inference_size(shaped.whole, math.prod(self.size))[::-1]
         return shaped
 
     def choose(self, files: list[Path], rng: np.random.Generator, views: int) -> list[Path]:
-        """Random usable frames from a stretch of a sequence, so that they overlap."""
+        """Sample `views` usable frames from a random window of a sequence, so that they overlap."""
         per_view, whole_share = self.windows[files[0].parent.name]
         while True:
             window = min(len(files), per_view * views)
@@ -402,7 +402,7 @@ class Samples(Dataset):
             files = [file for file in files if file not in unusable]
 
     def load(self, index: int, rng: np.random.Generator, views: int) -> dict[str, Tensor]:
-        """Random views of a sequence: see `read`, stacked."""
+        """Return the stacked outputs of `read` for `views` random frames of sequence `index`."""
         index = self.usable(index)
         frames = []
         for file in self.choose(self.files[index], rng, views):
@@ -417,7 +417,7 @@ class Samples(Dataset):
         return default_collate(frames) | {"poses": torch.from_numpy(poses).float()}
 
     def read(self, folder: Path, file: Path, zoom: float = 1) -> dict[str, np.ndarray]:
-        """The middle of a frame: "images" (H, W, 3) uint8, "depth" (H, W) in metres, 0 where
+        """Return a frame's centre crop: "images" (H, W, 3) uint8, "depth" (H, W) in metres, 0 where
         unknown, "intrinsics" (3, 3) and "poses" (4, 4), camera to world.
         """
         image = read_image(file)
@@ -429,7 +429,7 @@ class Samples(Dataset):
         if not (K[:2, 2] > 1).all() or not (K[:2, 2] < old_size).all():
             raise ValueError(f"the principal point is outside {file.name}: specify it in pixels")
 
-        # Resize both to cover `size`, and cut that out. The depth may be smaller than the image
+        # Resize image and depth to cover `size`, then crop. The depth map may be the smaller one
         height, width = self.size
         factors = (width, height) / old_size
         scale = zoom * (factors if tuple(old_size) == self.whole else factors.max())
@@ -438,7 +438,7 @@ class Samples(Dataset):
         crop = np.s_[y : y + height, x : x + width]
         image = cv2.resize(image, new_size.tolist(), interpolation=cv2.INTER_AREA)[crop]
         depth = cv2.resize(depth, new_size.tolist(), interpolation=cv2.INTER_NEAREST_EXACT)[crop]
-        K[:2, 2] += 0.5  # from the image's corner
+        K[:2, 2] += 0.5  # move the origin to the image's corner
         K[:2] *= (new_size / old_size)[:, None]
         K[:2, 2] -= (x + 0.5, y + 0.5)
         return {
@@ -495,7 +495,7 @@ def read_tartanair(folder: Path, image: Path) -> tuple[np.ndarray, np.ndarray, n
     K[:2] *= scale
     K[:2, 2] -= 0.5
 
-    # A line a frame: position and quaternion, in the axes forward, right, down
+    # One line per frame: position and quaternion, with axes (forward, right, down)
     index = int(image.stem.removesuffix("_left"))
     row = np.loadtxt(folder / "pose_left.txt", skiprows=index, max_rows=1, encoding="utf-8-sig")
     if row.shape != (7,):
@@ -507,20 +507,20 @@ def read_tartanair(folder: Path, image: Path) -> tuple[np.ndarray, np.ndarray, n
 
 
 def read_depth(path: Path) -> np.ndarray:
-    """(H, W) float32 in metres. 0, NaN and the largest number mean unknown, and become 0."""
+    """Read (H, W) float32 depth in metres. Unknown values (0, NaN, dtype maximum) become 0."""
     if path.suffix == ".exr":
         raise ValueError(f"{path.name}: plain.py cannot read EXR: run pi3/tools/data.py convert")
     stored = np.load(path).squeeze() if path.suffix == ".npy" else np.array(Image.open(path))
     if stored.ndim != 2 or stored.dtype.itemsize == 1:
         raise ValueError(f"{path.name} is not a depth map: expected one 16-bit or float channel")
     depth = stored.astype(np.float32)
-    if stored.dtype.kind == "f":  # Blender writes 1e10 for nothing; 65504 is the largest float16
+    if stored.dtype.kind == "f":  # Blender's background is 1e10; 65504 is the largest float16
         return np.where((depth > 0) & (depth < 1e9) & (depth != 65504), depth, 0)
     return np.where((stored > 0) & (stored < np.iinfo(stored.dtype).max), depth / 1000, 0)
 
 
 def read_numbers(path: Path) -> np.ndarray:
-    """The numbers of a text file, flat."""
+    """Read the numbers in a text file as a flat array."""
     try:
         return np.loadtxt(path, encoding="utf-8-sig").ravel()
     except ValueError:
@@ -528,7 +528,7 @@ def read_numbers(path: Path) -> np.ndarray:
 
 
 def list_images(folder: Path) -> list[Path]:
-    """The images of a folder by the numbers in their names: 2 before 10, time stamps too."""
+    """List the images in `folder`, sorted by frame number or timestamp (2 before 10)."""
     files = [file for file in sorted(folder.glob("[!.]*")) if file.suffix.lower() in IMAGES]
     return sorted(files, key=lambda file: [float(n) for n in re.findall(r"\d+\.?\d*", file.stem)])
 
@@ -536,7 +536,7 @@ def list_images(folder: Path) -> list[Path]:
 def read_image(path: Path) -> np.ndarray:
     """(H, W, 3) uint8 RGB."""
     with Image.open(path) as image:
-        has_16_bits = ";16" in str(image.tile)  # Pillow keeps the high byte: dark, if 14 are used
+        has_16_bits = ";16" in str(image.tile)  # Pillow drops the low byte: 14-bit data is dark
         pixels = np.array(image.convert("RGB"))
         is_dark = has_16_bits and pixels.max() < 64
         if image.mode.startswith(("I", "F")) or (is_dark and not _uses_16_bits(path)):
@@ -545,30 +545,30 @@ def read_image(path: Path) -> np.ndarray:
 
 
 def _uses_16_bits(path: Path) -> bool:
-    """Whether one of 8 colour images in this one's folder needs more than 14 bits."""
+    """Whether any of up to 8 colour images sampled from `path`'s folder uses more than 14 bits."""
     files = sorted(path.parent.glob(f"*{path.suffix}"))
     images = (cv2.imread(str(file), cv2.IMREAD_UNCHANGED) for file in files[:: len(files) // 8 + 1])
     return any(it is not None and it.ndim == 3 and it[..., :3].max() >= 2**14 for it in images)
 
 
 def jitter_colors(images: np.ndarray, rng: np.random.Generator) -> np.ndarray:
-    """Change the brightness and gamma of uint8 images, all alike."""
+    """Apply the same random brightness and gamma change to all uint8 `images`."""
     brightness, gamma = rng.uniform(0.8, 1.25, 2)
     table = 255 * brightness * np.linspace(0, 1, 256) ** gamma
     return table.clip(0, 255).round().astype(np.uint8)[images]
 
 
 def get_batch(samples: Samples, recipe: Recipe, rank: int, index: int) -> Batch:
-    """A rank's batch number `index`. Nothing else decides what it holds, so resuming is exact."""
+    """Return batch `index` of `rank`. It is deterministic given the seed, so resuming is exact."""
     rng = np.random.default_rng([recipe["seed"], index, 1 + rank])
-    shared = np.random.default_rng([recipe["seed"], index])  # one size on all ranks: none waits
+    shared = np.random.default_rng([recipe["seed"], index])  # same size keeps ranks balanced
     fewest, most = recipe["views"]
     views = int(shared.integers(fewest, min(most, recipe["batch_size"]) + 1))
     items = rng.integers(len(samples), size=recipe["batch_size"] // views)
     batch = []
     for item in items:
         try:
-            if recipe.get("whole_frame") and not batch:  # frames of another shape are cropped to it
+            if recipe.get("whole_frame") and not batch:  # the first sample sets the batch's shape
                 samples = samples.shaped_like(item)
             batch.append(samples.load(item, rng, views))
         except (OSError, ValueError) as error:
@@ -581,7 +581,7 @@ def get_batch(samples: Samples, recipe: Recipe, rank: int, index: int) -> Batch:
 def _stream_batches(
     samples: Samples, recipe: Recipe, start: int, rank: int, device: torch.device
 ) -> Iterator[Batch]:
-    """The batches after step `start`, on the device. The loader's workers call `get_batch`."""
+    """Yield the batches after step `start`, on `device`. DataLoader workers call `get_batch`."""
     accumulation = recipe["accumulation"]
     indices: Any = range(start * accumulation, recipe["steps"] * accumulation)
     loader = DataLoader(
@@ -599,7 +599,7 @@ def _stream_batches(
 
 
 def _new_or_resumed_model(recipe: Recipe, saved: dict[str, Any], path: Path) -> tuple[Pi3, Recipe]:
-    """The network with the weights of the checkpoint `saved`, or else with its initial ones."""
+    """Return (model, recipe), with the weights of checkpoint `saved`, or else initial weights."""
     torch.manual_seed(recipe["seed"])  # the same initial weights on all ranks
     if saved:
         model = build_model(recipe)
@@ -619,7 +619,7 @@ def build_model(recipe: Recipe) -> Pi3:
 
 
 def initial_model(recipe: Recipe) -> tuple[Pi3, Recipe]:
-    """The network of a new run, and the recipe with the sizes that its weights bring along."""
+    """Return the model for a new run, and the recipe updated to match its initial weights."""
     if not recipe["init"]:
         if recipe["freeze_encoder"]:
             raise ValueError("the frozen encoder would be random: pass weights with --init")
@@ -635,11 +635,11 @@ def initial_model(recipe: Recipe) -> tuple[Pi3, Recipe]:
         load_weights(model, from_vggt(weights, model), recipe["init"], optional=new)
         return model, recipe
 
-    # A whole Pi3. Its confidence head is dropped: stage 3 trains that last, on the finished network
+    # Full Pi3 weights. Drop the confidence head: it is trained last (stage 3), on the final network
     recipe = recipe | {"whole_frame": True}
     if config:
         recipe = recipe | {"model": known_arguments(Pi3, config) | {"train_conf": False}}
-        stored = read_file(path).get("inference", {})  # how infer.py is to run them
+        stored = read_file(path).get("inference", {})  # settings for infer.py
         if inference := {key: stored[key] for key in ("refine", "edge") if key in stored}:
             recipe = recipe | {"inference": inference}
     model = build_model(recipe)
@@ -674,7 +674,7 @@ def parse_args() -> argparse.Namespace:
 
 
 def choose_recipe(args: argparse.Namespace, saved: dict[str, Any]) -> Recipe:
-    """The recipe above, or the one that a resumed run began with; the command line overrides it."""
+    """Return the default recipe, or the saved one when resuming, with command-line overrides."""
     recipe = TINY if args.tiny else PUBLISHED
     given = {key: value for key, value in vars(args).items() if value is not None}
     options = {key: value for key, value in given.items() if key in recipe}
@@ -692,7 +692,7 @@ def choose_recipe(args: argparse.Namespace, saved: dict[str, Any]) -> Recipe:
 
 def start_process() -> tuple[int, int, torch.device]:
     """Rank, world size and device of this process. torchrun starts one for each GPU."""
-    if "WORLD_SIZE" not in os.environ and "SLURM_PTY_PORT" not in os.environ:  # nor srun's shell
+    if "WORLD_SIZE" not in os.environ and "SLURM_PTY_PORT" not in os.environ:  # no srun --pty
         for tasks in ("SLURM_STEP_NUM_TASKS", "OMPI_COMM_WORLD_SIZE"):
             if int(os.environ.get(tasks, 1)) > 1:
                 raise ValueError(f"{tasks} > 1, and each would train alone: launch with torchrun")
@@ -703,7 +703,7 @@ def start_process() -> tuple[int, int, torch.device]:
     if gpus:
         device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", 0)) % gpus)
         torch.cuda.set_device(device)
-        torch.backends.cuda.enable_cudnn_sdp(False)  # it plans for a second at every new shape
+        torch.backends.cuda.enable_cudnn_sdp(False)  # it takes 1 s to plan for each new shape
     if world_size > 1:
         has_own_gpu = gpus >= int(os.environ.get("LOCAL_WORLD_SIZE", 1))
         dist.init_process_group("nccl" if has_own_gpu else "gloo")
@@ -711,7 +711,7 @@ def start_process() -> tuple[int, int, torch.device]:
 
 
 def _check_out(out: Path) -> None:
-    """Refuse a folder with weights that `--checkpoint OUT` would load instead of this run's."""
+    """Raise if `out` contains weights that `--checkpoint OUT` would load instead of this run's."""
     others = "model.safetensors", "pytorch_model.bin", "best.pt", "latest.pt", "checkpoint/*.pt"
     for pattern in others:
         for path in out.glob(pattern):
@@ -720,7 +720,7 @@ def _check_out(out: Path) -> None:
 
 @contextmanager
 def one_line_errors() -> Iterator[None]:
-    """Around code that reads the user's files: report a mistake in them without a traceback."""
+    """Exit with a one-line message, not a traceback, on errors caused by the user's files."""
     try:
         yield
     except (OSError, ValueError) as error:
@@ -732,7 +732,7 @@ def one_line_errors() -> Iterator[None]:
 
 
 def _place_of(error: Exception) -> str:
-    """The line of this file that has caused an error, if that may be a bug."""
+    """Return " (plain.py:LINE)" for an error that may be a bug, or "" for an expected error."""
     calls = traceback.extract_tb(error.__traceback__)
     call = [it for it in calls if it.filename == calls[0].filename][-1]
     is_message = isinstance(error, OSError) or (call.line or "").startswith("raise")
@@ -740,7 +740,7 @@ def _place_of(error: Exception) -> str:
 
 
 def _exit_interrupted(path: Path) -> None:
-    """After Ctrl-C. path: of the checkpoint."""
+    """Handle Ctrl-C: print which step is saved in the checkpoint at `path`, then exit."""
     saved = torch.load(path, "cpu", weights_only=True, mmap=True) if path.exists() else {}
     resume = f"step {saved.get('step')} is saved: run the same command to resume"
     _print(f"plain.py: interrupted; {resume if saved else 'no step is saved yet'}")
@@ -753,7 +753,7 @@ def _exit_interrupted(path: Path) -> None:
 
 
 def save_checkpoint(checkpoint: dict[str, Any], path: Path) -> None:
-    """Replace the file at once: a run that is killed leaves the old checkpoint or the new one."""
+    """Save atomically, so that a killed run leaves either the old checkpoint or the new one."""
     with open(f"{path}.tmp", "wb") as file:
         torch.save(checkpoint, file)
         file.flush()
@@ -790,7 +790,7 @@ class _LossLog:
         self.skips_in_a_row = (self.skips_in_a_row + 1) * skipped
 
     def write(self, step: int, lr: float) -> None:
-        """Send the means since the last call to the terminal and to TensorBoard."""
+        """Log the mean losses since the last call to the terminal and to TensorBoard."""
         mean_loss = torch.stack(self.losses).nanmean().item()
         skip_count = int(torch.stack(self.skips).sum())
         note = f"  {skip_count} skipped: not finite" if skip_count else ""
@@ -809,7 +809,7 @@ class _LossLog:
 def write_scalars(
     writer: SummaryWriter, step: int, loss: float, lr: float, history: list[Batch]
 ) -> None:
-    """Write `loss`, `lr` and the tags of train.py. The terms are means over rank 0's batches."""
+    """Log `loss`, `lr` and train.py's TensorBoard tags. Loss terms are averaged on rank 0 only."""
     values = {}
     for name in history[0]:
         values[f"loss/{name}"] = torch.stack([terms[name] for terms in history]).nanmean().item()
@@ -847,7 +847,7 @@ def _warn_of_clipping(history: list[Batch], limit: float) -> None:
 
 
 def _print_resume(path: Path, saved: dict[str, Any], recipe: Recipe, steps: int | None) -> None:
-    """Warn if the length of the run changes although --steps was not given."""
+    """Print the resumed step. Warn if the total number of steps changes without --steps."""
     _print(f"resuming {path} after step {saved['step']}")
     planned = saved.get("recipe", {}).get("steps", "N")  # earlier versions did not store it
     if steps is None and planned != recipe["steps"]:
@@ -863,12 +863,12 @@ EARLIER: Recipe = {
     "freeze_encoder": False,
     "warmup": 0.01,
 }
-# For runs that began before this entry existed
+# For older runs whose recipe lacks this key
 _ADDED: Recipe = {"windows": {"color": (10, 0.0), "image_left": (10, 0.0)}}
 
 
 if __name__ == "__main__":
     try:
-        model, optimizer = main()  # to look at after `python -i`
+        model, optimizer = main()  # kept for inspection with `python -i`
     except KeyboardInterrupt:
         _exit_interrupted(parse_args().out / "model.pt")

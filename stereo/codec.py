@@ -1,4 +1,4 @@
-"""The command and functions of this name in the first version: see codes.py and tools/data.py."""
+"""Keeps the first version's codec.py command and functions; see codes.py and tools/data.py."""
 
 if __name__ == "__main__":
     import runpy

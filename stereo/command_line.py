@@ -74,13 +74,13 @@ def _set_val(cfg: Config, val: Given) -> None:
 
 
 def _part(root: str, name: str) -> str:
-    """train/ or val/ of the output of `convert --val`; any other root as it is."""
+    """Returns the subfolder `name` (train or val) of a `convert --val` output, else `root`."""
     parts = {part: inside(root, part) for part in ("train", "val")}
     return str(parts[name]) if all(parts.values()) else root
 
 
 def idle_options(cfg: Config, sources: Iterable[Any]) -> Iterator[Idle]:
-    """For `warn_of_idle`."""
+    """Yields (option patterns, reason) for options that have no effect. See `warn_of_idle`."""
     yield from idle_entries(cfg)
     used = {name for it in sources for name in it.augment}
     for key, name in _AUGMENTATION_OF.items():
@@ -95,7 +95,7 @@ def idle_options(cfg: Config, sources: Iterable[Any]) -> Iterator[Idle]:
 
 
 def warn_of_unused_iterations(cfg: Config, warn: Callable[[str], None]) -> None:
-    """If `train_iters` is raised above `val.iters`, which the weights are stored with."""
+    """Warns if `train_iters` is raised above `val.iters`, which the saved weights will use."""
     trained, validated = cfg.last_given("train_iters"), cfg.last_given("val.iters")
     is_deliberate = validated and (validated.typed or (trained and trained.file == validated.file))
     if trained and cfg.train_iters > cfg.val.iters and not is_deliberate:
@@ -105,7 +105,11 @@ def warn_of_unused_iterations(cfg: Config, warn: Callable[[str], None]) -> None:
 
 
 def warn_of_sparse_sets(cfg: Config, sources: Iterable[Any], warn: Callable[[str], None]) -> None:
-    """The published loss is a mean over a batch's labelled pixels, for each label type."""
+    """Warns if a sparse data set shares its label type with a dense one.
+
+    The published loss averages over a batch's labelled pixels per label type, so the dense labels
+    would dominate.
+    """
     sources = list(sources)
     used = [it for it in sources if float(it.weight)]
     if len(used) < 2 and not cfg.data.replay:
@@ -115,7 +119,7 @@ def warn_of_sparse_sets(cfg: Config, sources: Iterable[Any], warn: Callable[[str
         dense = [it.name for it in used if it.label_type == source.label_type and it not in sparse]
         remedy = "give it its own label_type and entry in `loss`"
         if cfg.data.replay and source.label_type == sources[0].label_type:
-            dense.append("replay")  # which has the first set's label type
+            dense.append("replay")  # replay samples use the first data set's label type
             remedy = "use --batch_size 1 with --accumulation"
         if dense:
             fault = f"the sparse set {source.name} shares its label_type with {', '.join(dense)}"

@@ -34,7 +34,7 @@ from importlib.util import spec_from_file_location
 from pathlib import Path
 from typing import Any
 
-if __spec__ is None or not __spec__.parent:  # a script: import from the folder above
+if __spec__ is None or not __spec__.parent:  # run as a script: import from the parent folder
     sys.path[0] = str(Path(__file__).resolve().parents[1])
     __package__ = Path(__file__).resolve().parent.name
     __spec__ = spec_from_file_location(f"{__package__}.plain", __file__)
@@ -66,17 +66,17 @@ PUBLISHED: Recipe = {
     "model": {"vit_size": "vitl", "max_disp": 416},  # arguments of FoundationStereo
     "init": "depth-anything/Depth-Anything-V2-Large/depth_anything_v2_vitl.pth",  # stays frozen
     "cnn_checkpoint": "timm/edgenext_small.usi_in1k",  # ImageNet weights of the feature pyramid
-    "freeze_bn": False,  # batch norms keep their statistics; set when fine-tuning
+    "freeze_bn": False,  # freeze the BatchNorm statistics; set when fine-tuning
     "size": (320, 736),  # height and width of a crop, pixels
     "augment": True,  # zoom, crop, colours
     "iters": 22,  # refinement iterations
-    "init_weight": 1.0,  # of the loss on the disparity that they start from
+    "init_weight": 1.0,  # loss weight of the initial disparity, before refinement
     "steps": 200_000,
     "batch_size": 4,  # pairs per GPU
     "accumulation": 4,  # gradient accumulation, in batches: 128 pairs on 8 GPUs
-    "lr": 1e-4,  # constant, then a tenth of it
+    "lr": 1e-4,  # constant until lr_drop, then divided by 10
     "warmup_steps": 1000,
-    "lr_drop": 0.8,  # fraction of the steps after which it drops
+    "lr_drop": 0.8,  # fraction of the steps after which the learning rate drops
     "weight_decay": 0.0,
     "grad_clip": 1.0,  # global norm
     "ema_decay": 0.999,  # per step, for the exponential moving average (EMA) of the weights
@@ -109,7 +109,7 @@ TINY: Recipe = PUBLISHED | {
     "workers": 1,
 }
 IMAGES = (".png", ".jpg", ".jpeg", ".webp")
-MAX_SKIPS = 20  # steps in a row that are not finite, after which the run stops
+MAX_SKIPS = 20  # stop the run after this many consecutive non-finite steps
 
 
 # ------------------------------------------------------------------------ training loop
@@ -140,13 +140,13 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
     ema = {name: parameter.detach().clone() for name, parameter in trained.items()}
     if saved:
         _print_resume(path, saved, recipe, args.steps)
-        model.load_state_dict(saved.get("trained", {}), strict=False)  # "model" is their average
+        model.load_state_dict(saved.get("trained", {}), strict=False)  # "model" holds the EMA
         load_optimizer(optimizer, model, saved)
         if saved.get("scaler"):
             scaler.load_state_dict(saved["scaler"])
-    had_loss = saved.get("had_loss", bool(saved))  # in some step, a loss other than 0
+    had_loss = saved.get("had_loss", bool(saved))  # whether any step had a non-zero loss
     del saved
-    warnings.filterwarnings("ignore", "Grad strides do not match")  # DDP, of 1x1 convolutions
+    warnings.filterwarnings("ignore", "Grad strides do not match")  # from DDP, on 1x1 convolutions
     net = DistributedDataParallel(model, gradient_as_bucket_view=True) if world_size > 1 else model
     stream = _stream_batches(samples, recipe, start, rank, device)
     in_range = _RangeCheck(recipe["model"].get("max_disp", 416))
@@ -154,7 +154,7 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
     for step in range(start + 1, recipe["steps"] + 1):
         with one_line_errors():
             batches = [next(stream) for _ in range(recipe["accumulation"])]
-        torch.manual_seed(hash((recipe["seed"], step, rank)))  # the same draws after a resume
+        torch.manual_seed(hash((recipe["seed"], step, rank)))  # reproducible after a resume
         set_lr(optimizer, step - 1, recipe)
         loss, skipped = train_step(net, batches, optimizer, scaler, recipe, log.history)
         update_ema(ema, trained, step - 1, recipe["ema_decay"])
@@ -170,7 +170,7 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
                 sys.exit(f"plain.py: error: {MAX_SKIPS} skipped steps in a row: check data and lr")
         if rank == 0 and (step % recipe["save_every"] == 0 or is_last):
             checkpoint = {
-                "model": model.state_dict() | ema,  # what eval.py, infer.py and --init take
+                "model": model.state_dict() | ema,  # loaded by eval.py, infer.py and --init
                 "trained": {name: parameter.detach() for name, parameter in trained.items()},
                 "config": recipe["model"],
                 "inference": recipe.get("inference", {}),
@@ -214,19 +214,19 @@ def train_step(
         dist.all_reduce(loss)
         loss /= dist.get_world_size()
 
-    if torch.__version__ < "2.6":  # fused AdamW in 2.4 refuses channels-last 1x1 gradients
+    if torch.__version__ < "2.6":  # fused AdamW in 2.4 fails on channels-last 1x1 gradients
         for weight in net.parameters():
             if weight.grad is not None and weight.grad.stride() != weight.stride():
                 weight.grad = torch.empty_like(weight).copy_(weight.grad)
     scaler.unscale_(optimizer)
     grad_norm = nn.utils.clip_grad_norm_(net.parameters(), recipe["grad_clip"])
     skipped = ~(loss + grad_norm).isfinite()  # the same on all ranks
-    # As scaler.step does, but in bf16 too: fused AdamW reads the flag without a wait for the GPU
+    # Fused AdamW skips the update if found_inf, with no GPU sync. Like scaler.step, but in bf16 too
     optimizer.found_inf = skipped.float()  # pyright: ignore[reportAttributeAccessIssue]
     optimizer.step()
     scaler.update()
 
-    # A skipped step must not stay in the batch norms either
+    # If the step was skipped, also restore the BatchNorm running statistics
     kept = torch.where(skipped, old_statistics, torch.cat(statistics))
     torch._foreach_copy_(statistics, kept.split([len(buffer) for buffer in statistics]))
     return loss, skipped
@@ -238,7 +238,7 @@ def train_step(
 def compute_loss(
     net: nn.Module, batch: Batch, recipe: Recipe, history: list[Batch] | None = None
 ) -> Tensor:
-    """The network runs in 16 bits on a GPU, the loss always in float32.
+    """Return the loss, computed in float32. On a GPU the network runs in 16 bits.
 
     history: a list that receives the terms of the loss, for TensorBoard.
     """
@@ -259,7 +259,7 @@ def compute_loss(
 
 
 def amp_dtype(device: torch.device) -> torch.dtype | None:
-    """bf16 on a GPU that has it, fp16 on an older one (V100, T4), no autocast on a CPU."""
+    """Autocast dtype: bf16 if the GPU supports it, fp16 on older GPUs (V100, T4), None on a CPU."""
     if device.type != "cuda":
         return None
     has_bf16 = torch.cuda.is_bf16_supported(including_emulation=False)
@@ -275,7 +275,7 @@ def build_optimizer(model: nn.Module, recipe: Recipe) -> torch.optim.AdamW:
 
 
 def set_lr(optimizer: torch.optim.AdamW, step: int, recipe: Recipe) -> None:
-    """For step 0, 1, ...: a linear warm-up, a constant, and a tenth of it at the end."""
+    """Set the learning rate for the 0-based `step`: linear warm-up, constant, then a 10x drop."""
     lr_factor = min(1, (step + 1) / recipe["warmup_steps"])
     if step >= recipe["lr_drop"] * recipe["steps"]:
         lr_factor /= 10
@@ -285,7 +285,7 @@ def set_lr(optimizer: torch.optim.AdamW, step: int, recipe: Recipe) -> None:
 
 @torch.no_grad()
 def update_ema(ema: dict[str, Tensor], trained: dict[str, Tensor], step: int, decay: float) -> None:
-    """Move the averaged weights towards the trained ones; faster at first, to forget the start."""
+    """Update the EMA of the weights. The decay starts low, to forget the initial weights faster."""
     decay = min(decay, (1 + step) / (10 + step))
     torch._foreach_lerp_(list(ema.values()), list(trained.values()), 1 - decay)
 
@@ -308,7 +308,7 @@ class Samples(Dataset):
         max_disparity: float = math.inf,
         augment: bool = False,
     ):
-        if (root / "train").is_dir() and (root / "val").is_dir():  # as synth writes them
+        if (root / "train").is_dir() and (root / "val").is_dir():  # the layout that synth writes
             root = root / "train"
         files = sorted(root.rglob("left/rgb/*"))
         files = [file for file in files if not _is_hidden(file.relative_to(root))]
@@ -331,8 +331,8 @@ class Samples(Dataset):
         return self.load(index, np.random.default_rng())
 
     def load(self, index: int, rng: np.random.Generator) -> dict[str, np.ndarray]:
-        """A random crop: "left_image" and "right_image" (H, W, 3) uint8, "disparity" (H, W) in
-        pixels, and "disparity_mask" (H, W), where it is known.
+        """Return a random crop: "left_image" and "right_image" (H, W, 3) uint8, "disparity" (H, W)
+        in pixels, and the valid mask "disparity_mask" (H, W).
         """
         file = self.files[index]
         scene = file.parents[2]
@@ -386,7 +386,7 @@ def read_disparity(path: Path) -> np.ndarray:
 def read_image(path: Path) -> np.ndarray:
     """(H, W, 3) uint8 RGB."""
     with Image.open(path) as image:
-        has_16_bits = ";16" in str(image.tile)  # Pillow keeps the high byte: dark, if 14 are used
+        has_16_bits = ";16" in str(image.tile)  # Pillow drops the low byte: 14-bit data is dark
         pixels = np.array(image.convert("RGB"))
         is_dark = has_16_bits and pixels.max() < 64
         if image.mode.startswith(("I", "F")) or (is_dark and not _uses_16_bits(path)):
@@ -395,21 +395,21 @@ def read_image(path: Path) -> np.ndarray:
 
 
 def _uses_16_bits(path: Path) -> bool:
-    """Whether one of 8 colour images in this one's folder needs more than 14 bits."""
+    """Whether any of up to 8 colour images sampled from `path`'s folder uses more than 14 bits."""
     files = sorted(path.parent.glob(f"*{path.suffix}"))
     images = (cv2.imread(str(file), cv2.IMREAD_UNCHANGED) for file in files[:: len(files) // 8 + 1])
     return any(it is not None and it.ndim == 3 and it[..., :3].max() >= 2**14 for it in images)
 
 
 def jitter_colors(images: np.ndarray, rng: np.random.Generator) -> np.ndarray:
-    """Change the brightness and gamma of uint8 images, all alike."""
+    """Apply the same random brightness and gamma change to all uint8 `images`."""
     brightness, gamma = rng.uniform(0.8, 1.25, 2)
     table = 255 * brightness * np.linspace(0, 1, 256) ** gamma
     return table.clip(0, 255).round().astype(np.uint8)[images]
 
 
 def get_batch(samples: Samples, recipe: Recipe, rank: int, index: int) -> Batch:
-    """A rank's batch number `index`. Nothing else decides what it holds, so resuming is exact."""
+    """Return batch `index` of `rank`. It is deterministic given the seed, so resuming is exact."""
     rng = np.random.default_rng([recipe["seed"], index, 1 + rank])
     batch = []
     for item in rng.integers(len(samples), size=recipe["batch_size"]):
@@ -423,7 +423,7 @@ def get_batch(samples: Samples, recipe: Recipe, rank: int, index: int) -> Batch:
 def _stream_batches(
     samples: Samples, recipe: Recipe, start: int, rank: int, device: torch.device
 ) -> Iterator[Batch]:
-    """The batches after step `start`, on the device. The loader's workers call `get_batch`."""
+    """Yield the batches after step `start`, on `device`. DataLoader workers call `get_batch`."""
     accumulation = recipe["accumulation"]
     indices: Any = range(start * accumulation, recipe["steps"] * accumulation)
     loader = DataLoader(
@@ -443,7 +443,7 @@ def _stream_batches(
 def _new_or_resumed_model(
     recipe: Recipe, saved: dict[str, Any], path: Path
 ) -> tuple[FoundationStereo, Recipe]:
-    """The network with the weights of the checkpoint `saved`, or else with its initial ones."""
+    """Return (model, recipe), with the weights of checkpoint `saved`, or else initial weights."""
     torch.manual_seed(recipe["seed"])  # the same initial weights on all ranks
     if saved:
         model = build_model(recipe)
@@ -455,19 +455,19 @@ def _new_or_resumed_model(
 
 
 def build_model(recipe: Recipe) -> FoundationStereo:
-    """The recipe's network, with random weights. It freezes its monocular branch itself."""
+    """The recipe's network, with random weights. Its constructor freezes the monocular branch."""
     options = {"checkpointing": recipe["checkpointing"], "bn_frozen": recipe["freeze_bn"]}
     return FoundationStereo(**recipe["model"] | options)
 
 
 def initial_model(recipe: Recipe) -> tuple[FoundationStereo, Recipe]:
-    """The network of a new run, and the recipe with the sizes that its weights bring along."""
+    """Return the model for a new run, and the recipe updated to match its initial weights."""
     weights = {}
     if recipe["init"]:
         path = find_file(recipe["init"], (*FILES, "model_best_bp2.pth", "model.pth"))
         weights, config = read_weights(path)
         if any(name.startswith("update_block.") for name in weights):  # a whole FoundationStereo
-            if config:  # one of our files, which may say how the weights are to be run
+            if config:  # a checkpoint of this project, which may store inference settings
                 recipe = recipe | {"inference": read_file(path).get("inference", {})}
             if not config and path.with_name("cfg.yaml").is_file():  # as published
                 config = yaml.safe_load(path.with_name("cfg.yaml").read_bytes())
@@ -493,15 +493,15 @@ def initial_model(recipe: Recipe) -> tuple[FoundationStereo, Recipe]:
         pyramid = nn.ModuleDict({"stem": model.feature.stem, "stages": model.feature.stages})
         load_weights(pyramid, weights, recipe["cnn_checkpoint"], optional=["head.*"])
     else:
-        # The cost volume begins with the correlation alone, without the concatenated features.
-        # Loss of --tiny at step 120: 37 with 2 pairs a step; without this, 49 even with 4
+        # Zero the concatenated features, so that the cost volume starts as correlation only.
+        # --tiny loss at step 120: 37 with this (2 pairs per step), 49 without (even with 4 pairs)
         nn.init.zeros_(model.proj_cmb.weight)
         nn.init.zeros_(model.get_parameter("proj_cmb.bias"))
     return model, recipe
 
 
 def vit_size_of(weights: dict[str, Tensor]) -> str | None:
-    """vits, vitb or vitl, by the width of the Depth Anything encoder among the weights."""
+    """Return vits, vitb or vitl from the Depth Anything encoder's width in `weights`, or None."""
     sizes = {variant[0]: size for size, variant in VARIANTS.items()}
     for name, value in weights.items():
         if name.endswith("pretrained.norm.weight"):
@@ -536,7 +536,7 @@ def parse_args() -> argparse.Namespace:
 
 
 def choose_recipe(args: argparse.Namespace, saved: dict[str, Any]) -> Recipe:
-    """The recipe above, or the one that a resumed run began with; the command line overrides it."""
+    """Return the default recipe, or the saved one when resuming, with command-line overrides."""
     recipe = TINY if args.tiny else PUBLISHED
     given = {key: value for key, value in vars(args).items() if value is not None}
     options = {key: value for key, value in given.items() if key in recipe}
@@ -554,7 +554,7 @@ def choose_recipe(args: argparse.Namespace, saved: dict[str, Any]) -> Recipe:
 
 def start_process() -> tuple[int, int, torch.device]:
     """Rank, world size and device of this process. torchrun starts one for each GPU."""
-    if "WORLD_SIZE" not in os.environ and "SLURM_PTY_PORT" not in os.environ:  # nor srun's shell
+    if "WORLD_SIZE" not in os.environ and "SLURM_PTY_PORT" not in os.environ:  # no srun --pty
         for tasks in ("SLURM_STEP_NUM_TASKS", "OMPI_COMM_WORLD_SIZE"):
             if int(os.environ.get(tasks, 1)) > 1:
                 raise ValueError(f"{tasks} > 1, and each would train alone: launch with torchrun")
@@ -565,8 +565,8 @@ def start_process() -> tuple[int, int, torch.device]:
     if gpus:
         device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", 0)) % gpus)
         torch.cuda.set_device(device)
-        torch.backends.cuda.enable_cudnn_sdp(False)  # it plans for a second at every new shape
-        torch.backends.cudnn.benchmark = True  # all batches have one size
+        torch.backends.cuda.enable_cudnn_sdp(False)  # it takes 1 s to plan for each new shape
+        torch.backends.cudnn.benchmark = True  # all batches have the same shape
     if world_size > 1:
         has_own_gpu = gpus >= int(os.environ.get("LOCAL_WORLD_SIZE", 1))
         dist.init_process_group("nccl" if has_own_gpu else "gloo")
@@ -574,7 +574,7 @@ def start_process() -> tuple[int, int, torch.device]:
 
 
 def _check_out(out: Path) -> None:
-    """Refuse a folder with weights that `--checkpoint OUT` would load instead of this run's."""
+    """Raise if `out` contains weights that `--checkpoint OUT` would load instead of this run's."""
     others = "model.safetensors", "pytorch_model.bin", "best.pt", "latest.pt", "checkpoint/*.pt"
     for pattern in others:
         for path in out.glob(pattern):
@@ -583,7 +583,7 @@ def _check_out(out: Path) -> None:
 
 @contextmanager
 def one_line_errors() -> Iterator[None]:
-    """Around code that reads the user's files: report a mistake in them without a traceback."""
+    """Exit with a one-line message, not a traceback, on errors caused by the user's files."""
     try:
         yield
     except (OSError, ValueError) as error:
@@ -595,7 +595,7 @@ def one_line_errors() -> Iterator[None]:
 
 
 def _place_of(error: Exception) -> str:
-    """The line of this file that has caused an error, if that may be a bug."""
+    """Return " (plain.py:LINE)" for an error that may be a bug, or "" for an expected error."""
     calls = traceback.extract_tb(error.__traceback__)
     call = [it for it in calls if it.filename == calls[0].filename][-1]
     is_message = isinstance(error, OSError) or (call.line or "").startswith("raise")
@@ -603,7 +603,7 @@ def _place_of(error: Exception) -> str:
 
 
 def _exit_interrupted(path: Path) -> None:
-    """After Ctrl-C. path: of the checkpoint."""
+    """Handle Ctrl-C: print which step is saved in the checkpoint at `path`, then exit."""
     saved = torch.load(path, "cpu", weights_only=True, mmap=True) if path.exists() else {}
     resume = f"step {saved.get('step')} is saved: run the same command to resume"
     _print(f"plain.py: interrupted; {resume if saved else 'no step is saved yet'}")
@@ -616,7 +616,7 @@ def _exit_interrupted(path: Path) -> None:
 
 
 def save_checkpoint(checkpoint: dict[str, Any], path: Path) -> None:
-    """Replace the file at once: a run that is killed leaves the old checkpoint or the new one."""
+    """Save atomically, so that a killed run leaves either the old checkpoint or the new one."""
     with open(f"{path}.tmp", "wb") as file:
         torch.save(checkpoint, file)
         file.flush()
@@ -653,7 +653,7 @@ class _LossLog:
         self.skips_in_a_row = (self.skips_in_a_row + 1) * skipped
 
     def write(self, step: int, lr: float) -> None:
-        """Send the means since the last call to the terminal and to TensorBoard."""
+        """Log the mean losses since the last call to the terminal and to TensorBoard."""
         mean_loss = torch.stack(self.losses).nanmean().item()
         skip_count = int(torch.stack(self.skips).sum())
         note = f"  {skip_count} skipped: not finite" if skip_count else ""
@@ -670,7 +670,7 @@ class _LossLog:
 
 
 class _RangeCheck:
-    """Counts the labels that the loss ignores, as the cost volume does not reach them."""
+    """Counts ground-truth disparities beyond the cost volume's range, which the loss ignores."""
 
     def __init__(self, max_disp: float):
         self.max_disp = max_disp
@@ -684,7 +684,7 @@ class _RangeCheck:
             self.beyond += (batch["disparity"] >= self.max_disp).sum()
 
     def warn(self, is_last: bool) -> None:
-        """Once: when their share reaches 1 %, or else at the end. It waits for the GPU."""
+        """Warn once: when over 1 % are out of range, or at the end if any are. Syncs the GPU."""
         share = int(self.beyond) / max(1, int(self.known))
         if not self.has_warned and share > (0 if is_last else 0.01):
             self.has_warned = True
@@ -696,7 +696,7 @@ class _RangeCheck:
 def write_scalars(
     writer: SummaryWriter, step: int, loss: float, lr: float, history: list[Batch]
 ) -> None:
-    """Write `loss`, `lr` and the tags of train.py. The terms are means over rank 0's batches."""
+    """Log `loss`, `lr` and train.py's TensorBoard tags. Loss terms are averaged on rank 0 only."""
     values = {}
     for name in history[0]:
         values[f"loss/{name}"] = torch.stack([terms[name] for terms in history]).nanmean().item()
@@ -725,7 +725,7 @@ def _print_summary(model: nn.Module, recipe: Recipe, world_size: int) -> None:
 
 
 def _print_resume(path: Path, saved: dict[str, Any], recipe: Recipe, steps: int | None) -> None:
-    """Warn if the length of the run changes although --steps was not given."""
+    """Print the resumed step. Warn if the total number of steps changes without --steps."""
     _print(f"resuming {path} after step {saved['step']}")
     planned = saved.get("recipe", {}).get("steps", "N")  # earlier versions did not store it
     if steps is None and planned != recipe["steps"]:
@@ -746,6 +746,6 @@ EARLIER: Recipe = {
 
 if __name__ == "__main__":
     try:
-        model, optimizer = main()  # to look at after `python -i`
+        model, optimizer = main()  # kept for inspection with `python -i`
     except KeyboardInterrupt:
         _exit_interrupted(parse_args().out / "model.pt")

@@ -1,4 +1,4 @@
-"""The command and functions of this name in the first version: see tools/data.py."""
+"""Keeps the first version's textures.py command and functions; see tools/data.py."""
 
 if __name__ == "__main__":
     import runpy

@@ -1,1 +1,1 @@
-"""Data for dataset.py and readers.py: file layouts, a user's own class, and the check of labels."""
+"""Support for dataset.py and readers.py: file layouts, user data set classes and label checks."""

@@ -1,16 +1,17 @@
-"""A whole clip before any augmentation, and how it is made of an item of the user's FILE.py:NAME.
+"""`Clip`, a whole clip before augmentation, and its conversion from an item of FILE.py:NAME.
 
 An item is a dict of arrays or tensors. T frames and N points may differ between items.
 
     video          (T, H, W, 3) RGB in 0..255
     tracks         (T, N, 2) x and y in pixels, with pixel centres at whole numbers; NaN: unknown
     visible        (T, N) bool, or COCO's flags: 2 visible, 1 hidden, 0 unknown
-    valid_mask     optional, (T, N) bool: False where neither position nor visibility counts
+    valid_mask     optional, (T, N) bool: False where both position and visibility are ignored
     known          optional, (T, N) bool: False where the visibility is unknown
-    pixel_center   optional, 0.5 if pixel centres are at halves, as in Kubric's files
+    pixel_center   optional, 0.5 if pixel centres are at half-integers, as in Kubric's files
 
-Further arrays (N, ...) and (T, N, ...) follow the choice of points and frames. Anything else is
-passed on as it is; with other arrays, a sample also gets the `frame_numbers` that it shows.
+Extra arrays of shape (N, ...) or (T, N, ...) are indexed by the selected points and frames. Other
+values are passed on unchanged. If these include arrays, the sample also gets `frame_numbers`, the
+indices of its frames.
 """
 
 from collections import Counter
@@ -30,22 +31,22 @@ _Axes = tuple[str, ...]
 _PER_FRAME: _Axes = ("T",)
 _PER_POINT: _Axes = ("N",)
 _PER_FRAME_AND_POINT: _Axes = ("T", "N")
-_RESERVED = ("queries", "valid", "train_visibility")  # the batch's own keys
+_RESERVED = ("queries", "valid", "train_visibility")  # batch keys that an item must not use
 _OFTEN_MISNAMED = ("valid_mask", "pixel_center")
 
 
 class Clip(NamedTuple):
     """P points in T frames."""
 
-    where: str | Path  # for messages
-    coords: np.ndarray  # (P, T, 2) float32 pixels (x, y), with pixel centres at halves
+    where: str | Path  # identifies the clip in error messages
+    coords: np.ndarray  # (P, T, 2) float32 pixels (x, y), with pixel centres at half-integers
     hidden: np.ndarray  # (P, T) bool
     known: np.ndarray  # (P, T) bool: whether `hidden` is known
     frames: Callable[[int, int], np.ndarray]  # (first, count) -> up to (count, H, W, C) uint8
-    further: Mapping[str, tuple[_Axes, Any]] = {}  # by key: its leading axes and its value
+    further: Mapping[str, tuple[_Axes, Any]] = {}  # extra keys: {key: (leading axes, value)}
 
     def select(self, frames: slice, points: np.ndarray, padding: int = 0) -> dict[str, Any]:
-        """The further keys for these frames and points, which `padding` zeros follow."""
+        """Returns the extra keys at `frames` and `points`, with `padding` zero points appended."""
         selected = {}
         for key, (axes, value) in self.further.items():
             if "T" in axes:
@@ -60,18 +61,19 @@ class Clip(NamedTuple):
 
 
 class ClassClips:
-    """The clips of FILE.py:NAME. A few are read at once, so that mistakes show before any work.
+    """The clips of a user's data set class, FILE.py:NAME.
 
-    channels: of a frame; 4 where the network has a further input.
+    The constructor reads a few clips, so that errors show up early.
+    channels: channels per frame; 4 if the network has an extra input channel.
     """
 
     def __init__(self, path: str | Path, channels: int = 3) -> None:
         self.items = UserSet(path)
         self.names = self.items.names
         self.channels = channels
-        self._axes: dict[str, _Axes] = {}  # of the further keys
+        self._axes: dict[str, _Axes] = {}  # leading axes of each extra key
 
-        # A (3, 3) matrix looks like a row for each point in a clip of 3: most clips decide
+        # Infer the axes by majority vote: in a clip of 3 points, a (3, 3) matrix looks per-point
         seen: dict[str, Counter[_Axes]] = {}
         for further in self.items.probe(lambda i: self.open(str(i)).further, _OFTEN_MISNAMED):
             for key, (axes, _) in further.items():
@@ -84,7 +86,7 @@ class ClassClips:
         return self.items.where(int(name))
 
     def open(self, name: str) -> Clip:
-        """ValueError names the class, the index and the key of a mistake."""
+        """Reads a clip. Raises ValueError, naming class, index and key, if the item is invalid."""
         item = self.items.item(int(name))
         video = item.image("video", ("T",), self.channels)
         tracks = item.array("tracks", ("T", "N", 2), np.float32)
@@ -128,7 +130,7 @@ class ClassClips:
 
 
 def _flags_of(item: Item) -> tuple[np.ndarray, np.ndarray]:
-    """Visible and known, both (T, N) bool."""
+    """Returns the masks (visible, known) of an item, both (T, N) bool."""
     flags = item.array("visible", ("T", "N"), np.float32)
     if not np.isin(flags, (0, 1, 2)).all():
         expected = "booleans (threshold any scores, e.g. likelihood > 0.6)"

@@ -1,5 +1,7 @@
-"""The videos that are scored: a TAP-Vid set, or whole clips in a form that training reads, which is
-a folder of Kubric sequences or FILE.py:NAME.
+"""Videos for validation and evaluation.
+
+They are either a TAP-Vid data set or whole clips in a training format: a folder of Kubric
+sequences, or a user's class FILE.py:NAME.
 """
 
 from collections.abc import Iterator, Sequence
@@ -28,15 +30,16 @@ _Samples = Iterator[tuple[str, dict[str, Any]]]
 
 
 class _OpenRoot(str):
-    """The root of a set with its clips, which `open_clips` then does not open again. It remains a
-    path, as all functions that score take one.
+    """A data set path that carries its opened clips, so that `open_clips` does not reopen them.
+
+    It subclasses `str` because all evaluation functions take a path.
     """
 
     clips: KubricDataset | None
 
 
 def open_held_out(cfg: Any, root: str | None = None) -> str | None:
-    """The videos of `val.root`, or of another root in that layout, opened; None without any."""
+    """Opens the videos at `root` (default: `val.root`). Returns None if neither path is set."""
     if not (root or cfg.val.root):
         return None
     opened = _OpenRoot(root or cfg.val.root)
@@ -49,7 +52,7 @@ def open_held_out(cfg: Any, root: str | None = None) -> str | None:
 
 
 def with_held_out(sets: RunData, held_out: str | None) -> RunData:
-    """Add the videos to score to the record of a run's data."""
+    """Registers the validation videos `held_out` in `sets` and returns `sets`."""
     system, options, root_of = reference_source()
 
     def open_reference(folder: Path, generated: bool) -> str | None:
@@ -61,24 +64,25 @@ def with_held_out(sets: RunData, held_out: str | None) -> RunData:
 
 
 def opened_videos(root: str, dataset: str, option: str = "val.root") -> Opened:
-    """A set of videos to score, as `RunData` lists it."""
+    """Returns the `RunData` entry for the validation videos at `root`."""
     clips = open_clips(root, dataset)
     if clips is not None:
         return opened_clips(option, clips)
     names = partial(video_names, root, dataset)
     pickles = partial(find_files, root, dataset)
-    files = SampleFiles(0, lambda: _stored_frames(pickles()), pickles)  # it has no image files
+    # A TAP-Vid data set has no image files, only the frame IDs stored in its pickles
+    files = SampleFiles(0, lambda: _stored_frames(pickles()), pickles)
     return Opened(option, None, names, names, files=files)
 
 
 def _stored_frames(pickles: list[Path]) -> Iterator[tuple[str, Image]]:
-    for path in filter(Path.is_file, pickles):  # a packed one would be read whole
+    for path in filter(Path.is_file, pickles):  # skip packed files, which would be read in full
         for name, ids in frame_ids(path).items():
             yield from ((name, it) for it in ids)
 
 
 def open_clips(root: str, dataset: str, channels: int = 3) -> KubricDataset | None:
-    """The clips that `root` names; None for a TAP-Vid set. An error if it is neither."""
+    """Returns the clips at `root`, or None for a TAP-Vid data set. Raises if it is neither."""
     if isinstance(root, _OpenRoot):
         return root.clips
     if dataset not in FILES:
@@ -98,7 +102,7 @@ def open_clips(root: str, dataset: str, channels: int = 3) -> KubricDataset | No
 
 
 def video_names(root: str, dataset: str) -> Sequence[str]:
-    """The names of a set's videos. All ranks call this alike."""
+    """Returns the names of the videos. All ranks must call this with the same arguments."""
     clips = open_clips(root, dataset)
     return list(chain(*list_videos(root, dataset))) if clips is None else clips.names
 
@@ -106,8 +110,10 @@ def video_names(root: str, dataset: str) -> Sequence[str]:
 def rank_share(
     root: str, dataset: str, query_mode: str, limit: int | None, channels: int = 3
 ) -> tuple[int, _Samples]:
-    """The number of this rank's first video, and its (name, sample) of the first `limit` videos.
-    Samples are those of `readers.tapvid`, with a class's further keys. All ranks call this alike.
+    """Returns this rank's share of the first `limit` videos: (first index, (name, sample) pairs).
+
+    Samples are as in `readers.tapvid`, plus the extra keys of a user's class. All ranks must call
+    this with the same arguments.
     """
     rank, world = dist.rank(), dist.world_size()
     clips = open_clips(root, dataset, channels)
@@ -130,19 +136,19 @@ def _read(dataset: KubricDataset, numbers: range, query_mode: str, channels: int
         name = dataset.names[number]
         try:
             sample = _sample_of(clips.open(name), query_mode, channels)
-        except (OSError, ValueError) as error:  # a training must not end at a validation
+        except (OSError, ValueError) as error:  # a bad validation clip must not end the run
             tell_once(f"WARNING: skipped clip {name}: {caught(error)}")
             continue
         yield name, sample
 
 
 def _sample_of(clip: Clip, query_mode: str, channels: int) -> dict[str, Any]:
-    """A clip as if `tools/data.py convert` had put it into a TAP-Vid file."""
+    """Returns the sample that `clip` would give after `tools/data.py convert` to a TAP-Vid file."""
     video: Any = clip.frames(0, clip.coords.shape[1])[..., :channels]
     points = (clip.coords / video.shape[2:0:-1]).astype(np.float32)
     element = {"video": video, "points": points, "occluded": clip.hidden, "known": clip.known}
     sample = make_sample(element, query_mode)
-    if video.shape[-1] == 4:  # it has only resized the colours
+    if video.shape[-1] == 4:  # `make_sample` keeps and resizes only the RGB channels
         fourth = resize_video(video[..., 3])[..., :1]
         sample["video"] = np.concatenate([sample["video"], fourth], -1)
     choose = sample_first if query_mode == "first" else sample_strided

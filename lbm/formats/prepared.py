@@ -1,4 +1,4 @@
-"""Which images a clip comes from, whether it is an original or a prepared copy."""
+"""Identifies the source images of a clip, for both original clips and prepared copies."""
 
 from collections.abc import Iterable, Iterator
 from pathlib import Path
@@ -12,8 +12,9 @@ ARRAYS = ("frames.npy", "frames.jpg.npz")  # the prepared frames: lossless, and 
 
 
 def first_images(root: Path, names: Iterable[str]) -> Iterator[Image | None]:
-    """For each clip of a folder, the first frame that training reads: its file, or its stored ID if
-    the clip is prepared. None for the copies of earlier versions that have no originals.
+    """Yields the first frame of each named clip: its file, or its stored ID for a prepared clip.
+
+    Yields None for a copy that an earlier version prepared and whose original frames are gone.
     """
     stored_id = load_ids(root)
     for name in names:

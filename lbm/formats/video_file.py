@@ -1,12 +1,13 @@
 """The TAP-Vid file of `tools/data.py convert`, which is written and read one video at a time.
 
-`pickle.load` returns the usual dict of videos, with arrays as frames. In the file, each name and
-each video is a pickle of its own without the final STOP, so it can be found and read alone:
+`pickle.load` returns the usual dict of videos, with frames as arrays. In the file, each name and
+each video is a separate pickle without the final STOP, so that it can be located and read alone:
 
     HEADER   name video SETITEM   name video SETITEM   ...   STOP
 
-Since version 0.13 a video also has a note, a string that is popped as soon as it is read. With it,
-the frames can be read one at a time, and compared with those of training clips.
+Videos written by version 0.13 or later also have a note: a JSON string with the shape and the image
+IDs of the frames, which the unpickler pops right after reading it. The note allows reading frames
+one at a time, and comparing them with the frames of training clips.
 """
 
 import io
@@ -32,17 +33,17 @@ _AFTER_FRAMES = pickle.TUPLE + pickle.BUILD + pickle.SETITEM
 
 
 class Entry(NamedTuple):
-    """Where a video is in the file, in bytes."""
+    """The byte offsets of a video in the file, and the contents of its note."""
 
-    start: int  # of its name
-    value: int  # the start of the video itself
-    end: int  # behind its SETITEM
-    shape: tuple[int, ...] = ()  # of its frames; empty without a note
-    image_ids: tuple[tuple[int, int], ...] = ()  # of its frames as files of clips
+    start: int  # offset of the name
+    value: int  # offset of the video itself
+    end: int  # offset just past its SETITEM
+    shape: tuple[int, ...] = ()  # shape of the frame array; empty if the video has no note
+    image_ids: tuple[tuple[int, int], ...] = ()  # the ID each frame would have in a training clip
 
 
 def index(path: Path, file: BinaryIO) -> dict[str, Entry] | None:
-    """The videos of a file by name, without reading frames. None if it is an ordinary pickle."""
+    """Returns {video name: entry} without reading any frames, or None for an ordinary pickle."""
     file.seek(0)
     if file.read(len(_HEADER) + len(_PROTOCOL)) != _HEADER + _PROTOCOL:
         return None
@@ -70,7 +71,7 @@ def index(path: Path, file: BinaryIO) -> dict[str, Entry] | None:
 
 
 def _opcodes(file: BinaryIO) -> Iterator[tuple[str, Any, int]]:
-    """(name, argument, position) as in `pickletools.genops`, skipping long byte strings unread."""
+    """Yields (name, argument, position) like `pickletools.genops`, but skips long byte strings."""
     name = ""
     while name != "STOP":
         position = file.tell()
@@ -84,7 +85,7 @@ def _opcodes(file: BinaryIO) -> Iterator[tuple[str, Any, int]]:
 
 
 def open_entry(file: BinaryIO, entry: Entry) -> BinaryIO:
-    """One video of a file, as a complete pickle. If it has a note, its frames are left out."""
+    """Returns one video as a complete pickle stream, without its frames if it has a note."""
     end = entry.end - len(pickle.SETITEM)
     if not entry.shape:
         file.seek(entry.value)
@@ -95,7 +96,7 @@ def open_entry(file: BinaryIO, entry: Entry) -> BinaryIO:
 
 
 def _first_pixel(file: BinaryIO, entry: Entry) -> int:
-    """The position of a video's frames, which are its first long byte string."""
+    """Returns the file offset of a video's pixel data, which is its first long byte string."""
     file.seek(entry.value)
     while file.read(1) != pickle.BINBYTES8:
         file.seek(-1, io.SEEK_CUR)
@@ -143,12 +144,12 @@ class _UntilStop(io.RawIOBase):
 
 
 def write(path: Path, parts: Iterable[bytes | memoryview]) -> None:
-    """Replace a file atomically. parts: from `encoded` for new videos, from `copied` for others."""
+    """Atomically writes a TAP-Vid file. parts: from `encoded` (new videos) or `copied` (others)."""
     write_whole(path, chain([_HEADER], parts, [pickle.STOP]))
 
 
 def copied(file: BinaryIO, entry: Entry) -> Iterator[bytes]:
-    """A video as it is stored in a file, in small blocks."""
+    """Yields the stored bytes of one video, in small blocks."""
     for position in range(entry.start, entry.end, _BLOCK):
         file.seek(position)
         yield file.read(min(_BLOCK, entry.end - position))
@@ -161,8 +162,11 @@ def encoded(
     labels: Mapping[str, Any],
     image_ids: Iterable[tuple[int, int]],
 ) -> Iterator[bytes]:
-    """A video (T, H, W, 3) uint8, with one frame at a time in memory. labels: its entries besides
-    `video`. image_ids: read after the frames. The opcodes are those of a pickled NumPy array.
+    """Yields the pickle bytes of a (T, H, W, 3) uint8 video, keeping only one frame in memory.
+
+    The frames are written with the opcodes of a pickled NumPy array.
+    labels: the entries of the video's dict other than `video`.
+    image_ids: iterated only after `frames` is exhausted.
     """
     create, arguments, (version, _, dtype, is_fortran, _) = np.empty(0, np.uint8).__reduce__()
     yield _PROTOCOL + _pushed(name)
@@ -182,7 +186,7 @@ def encoded(
 
 
 def pickled(videos: Iterable[tuple[str, dict]]) -> Iterator[bytes | memoryview]:
-    """Videos that are in memory already, stored as they are."""
+    """Yields the pickle bytes of videos that are already in memory, without adding notes."""
     for name, video in videos:
         yield _without_stop(name, 4)
         yield _without_stop(video, 4)

@@ -11,9 +11,11 @@ from common.inference import progress
 def write_csv(
     path: Path, tracks: np.ndarray, visible: np.ndarray, times: np.ndarray | None = None
 ) -> None:
-    """Write one row per frame and point, both counted from 0. tracks: (T, N, 2) in pixels, NaN
-    where a point was not tracked, which gives no row. visible: (T, N) bool, written as 1 or 0.
-    times: (T,) in seconds, for a last column.
+    """Writes one row per frame and point, both indexed from 0.
+
+    tracks: (T, N, 2) in pixels. Untracked points are NaN and get no row.
+    visible: (T, N) bool, written as 1 or 0.
+    times: (T,) in seconds, written as an extra last column.
     """
     with open(path, "w", newline="", encoding="utf-8") as file:
         table = csv.writer(file)

@@ -1,4 +1,4 @@
-"""The options that eval.py and infer.py share, and the network that they select."""
+"""Model options and model loading, shared by eval.py and infer.py."""
 
 import argparse
 import warnings
@@ -20,7 +20,7 @@ from ..weights import DEFAULTS, load_model, round_weights, stored_settings
 
 
 def add_model_options(parser: argparse.ArgumentParser, amp: str) -> None:
-    """The options of a network, the same in eval.py and infer.py. amp: the default precision."""
+    """Adds the model options of eval.py and infer.py. `amp` is the default precision."""
     add = parser.add_argument
     add("--config", help="training config, for weights that do not include one")
     words = "visibility probability threshold; default: from the checkpoint"
@@ -36,8 +36,8 @@ def add_model_options(parser: argparse.ArgumentParser, amp: str) -> None:
 
 
 def tell_kernel(msda: str, device: torch.device, say: Callable[[str], None] = print) -> None:
-    """Name the attention kernel; several, where the machines differ. All ranks call it."""
-    warnings.filterwarnings("ignore", "attention kernel")  # the network would say it again
+    """Prints each distinct attention kernel that the ranks use. All ranks must call this."""
+    warnings.filterwarnings("ignore", "attention kernel")  # the model would repeat it as a warning
     lines = dist.gather(describe_kernel(msda, device))
     if dist.is_main():
         for line in dict.fromkeys(lines):
@@ -45,8 +45,9 @@ def tell_kernel(msda: str, device: torch.device, say: Callable[[str], None] = pr
 
 
 def choose_settings(args: argparse.Namespace, memory_size: int) -> str:
-    """Set --memory_size and --refine where they are not given: as the weights say, or else to this
-    memory and off. Returns the line that says so.
+    """Fills in --memory_size and --refine if not given, and returns a log line with their values.
+
+    Values stored in the checkpoint come first. The fallbacks are `memory_size` and no refinement.
     """
     defaults = {"memory_size": memory_size, "refine": False}
     stored = stored_settings(args.checkpoint)
@@ -59,7 +60,10 @@ def open_model(
     memory_size: int,
     dtype: torch.dtype | None = None,
 ) -> LBM:
-    """The network that these options mean. dtype: it will only run under autocast to this one."""
+    """Loads the model that `args` selects, ready for inference.
+
+    dtype: if given, the weights are rounded to it, and the model must run under that autocast.
+    """
     shape = {}
     if args.config:
         cfg = config.parse(["--config", args.config], "", DEFAULTS, shared=SHARED)
@@ -77,7 +81,7 @@ def open_model(
 
 
 def check_memory_size(model: LBM, memory_size: int) -> None:
-    """ValueError if not even the time embeddings of a memory of so many frames fit."""
+    """Raises ValueError if the time embeddings for `memory_size` frames exceed the free memory."""
     layers = model.transformer.layers
     width = model.backbone.frame_pos_embedding.shape[1]
     needed, free = 2 * len(layers) * memory_size * width * 4, free_memory(model.device)

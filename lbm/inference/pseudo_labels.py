@@ -11,8 +11,10 @@ MAX_UNCERTAINTY = 0.5  # the network's probability that a point is hidden or mor
 
 
 def write_labels(folder: Path, frames: Iterable[np.ndarray], result: dict[str, np.ndarray]) -> str:
-    """Write frames and tracks as `tools/data.py convert` reads them. result: of `model.track`. A
-    point that is called visible but uncertain is unknown there. Returns a line about it.
+    """Writes frames and tracks in the input format of `tools/data.py convert`. Returns a log line.
+
+    `result` is the output of `model.track`. A point that is predicted visible but uncertain is
+    labelled unknown in that frame.
     """
     names = []
     for number, frame in enumerate(frames):
@@ -23,7 +25,7 @@ def write_labels(folder: Path, frames: Iterable[np.ndarray], result: dict[str, n
     np.savez_compressed(
         folder / "tracks.npz",
         frames=np.array(names),
-        tracks=result["tracks"] - np.float32(0.5),  # the network has pixel centres at halves
+        tracks=result["tracks"] - np.float32(0.5),  # the network's first pixel centre is at 0.5
         visible=result["visible"] & ~unsure,
         known=started & ~unsure,
         pixel_center=0.0,

@@ -26,15 +26,17 @@ from .pseudo_labels import write_labels
 from .video import Video
 
 _SHOWN = 6  # frames in tracks.png
-_UNSURE = 0.5  # uncertainty from which a point is drawn as hidden
-_UNFINISHED = Item("unfinished", ["tracks_unfinished.npz"])  # beside a finished tracks.npz
+_UNSURE = 0.5  # points with at least this uncertainty are drawn as hidden
+_UNFINISHED = Item("unfinished", ["tracks_unfinished.npz"])  # avoids replacing tracks.npz
 
 _Tracked = tuple[np.ndarray, np.ndarray, np.ndarray]  # a frame, points (N, 2), visibility (N,)
 
 
 class Results:
-    """The files in --out and --labels. Refuses at once what is in the way, or does not fit.
-    origin: a digest of what the tracks are computed from.
+    """Writes the output files in --out and --labels.
+
+    The constructor raises if other files would be overwritten or the disk is too full.
+    origin: a digest of the inputs that the tracks are computed from.
     """
 
     def __init__(
@@ -51,18 +53,18 @@ class Results:
         self.item = Item("tracks", files, (), partial(_unrecorded, args.out), origins=origins)
         self.outputs.check([self.item, _UNFINISHED])
         self._staging = ExitStack()  # stays open from `draw_tracked` to `write`
-        self.is_drawn = False  # by `draw_tracked`
+        self.is_drawn = False  # set by `draw_tracked`
         if args.labels:
             self.labels = Outputs(args.labels, "lbm/infer.py", inputs, args.overwrite, "--labels")
             self.clip = _labels_item(video)
             self.labels.check([self.clip])
 
         rows = np.maximum(video.length - queries[:, 0], 0).sum(dtype=float)
-        table = 22 * rows * args.csv  # the shortest row; the other files are compressed
+        table = 22 * rows * args.csv  # a CSV row has at least 22 bytes; other files are compressed
         film = 0.05 * video.length * np.prod(video.size) * (not args.no_video)
         remedy = "omit --csv, add --no_video"
         self.outputs.check_space([self.item], table, 2 * table + 10 * rows + film, remedy)
-        if args.no_video:  # then the video is not read again
+        if args.no_video:  # cache the preview frames, so that the video is not read again
             video.kept = dict.fromkeys(_shown(video.length))
 
     def draw_tracked(self, tracked: Iterable[tuple[np.ndarray, dict[str, Tensor]]]) -> None:
@@ -84,7 +86,7 @@ class Results:
         self.is_drawn = True
 
     def write(self, found: dict[str, np.ndarray]) -> None:
-        """Write all that is asked for. found: the result of `track`."""
+        """Writes all requested files. `found` is the result of `track`."""
         tracks, visible, uncertainty = found.values()
         total = max(np.isfinite(uncertainty).sum(), 1)
         share, sure = visible.sum() / total, (visible & (uncertainty < _UNSURE)).sum() / total
@@ -104,8 +106,9 @@ class Results:
         print(unstaged("\n".join(lines)))
 
     def write_unfinished(self, found: dict[str, np.ndarray], has_failed: bool = False) -> None:
-        """Save the frames that were tracked before an interruption. has_failed: they have NaN, and
-        so replace no tracks.npz, not even an unfinished one.
+        """Saves the tracks of the frames that were processed before an interruption.
+
+        has_failed: the tracks contain NaN, so never replace tracks.npz, even an unfinished one.
         """
         count = len(found["tracks"])
         if count:
@@ -113,7 +116,7 @@ class Results:
             self._rescue(found | {"unfinished": np.array(True)}, has_failed)
 
     def _rescue(self, found: dict[str, np.ndarray], has_failed: bool = False) -> None:
-        """Write the tracks alone; under another name if tracks.npz is a finished result."""
+        """Writes only the tracks, under another name if tracks.npz holds a finished result."""
         item = self.item if self._finished_frames() is None else _UNFINISHED
         if has_failed and (self.args.out / "tracks.npz").exists():
             item = _UNFINISHED
@@ -122,7 +125,7 @@ class Results:
         print(unstaged(line), flush=True)
 
     def _finished_frames(self) -> set[str] | None:
-        """The images that an earlier, finished tracks.npz has read; None if there is none."""
+        """Returns the undamaged images' names in a finished tracks.npz; None without that file."""
         path = self.args.out / "tracks.npz"
         with suppress(OSError, ValueError), blame(path), np.load(path) as arrays:
             if "unfinished" not in arrays:
@@ -137,7 +140,7 @@ class Results:
             raise ValueError(f"{in_one_line(faults)}: {remedy}")
 
     def _write_files(self, out: Path, found: dict[str, np.ndarray]) -> list[str]:
-        """Returns the lines about them."""
+        """Writes the result files to `out`, and the pseudo-labels if asked. Returns log lines."""
         args, video = self.args, self.video
         tracks, visible, uncertainty = found.values()
         lines = [self._write_arrays(out / "tracks.npz", found)]
@@ -185,7 +188,7 @@ def draw(
 def _draw_all(
     out: Path, video: Video, frames: Iterable[_Tracked], length: int, queries: np.ndarray
 ) -> None:
-    """`draw` for about `length` frames. One thread draws, and another encodes."""
+    """Implements `draw` for about `length` frames. One thread draws, and another encodes."""
     drawing = Drawing(video.display_size, colours(queries[:, 2]))
     wanted = _shown(length)
 
@@ -206,7 +209,7 @@ def _draw_all(
 def _draw_kept(
     out: Path, video: Video, tracks: np.ndarray, visible: np.ndarray, queries: np.ndarray
 ) -> None:
-    """Write tracks.png of the frames that the video has kept, without trails."""
+    """Writes tracks.png from the frames cached in `video.kept`, without trails."""
     shown = {}
     for t, frame in video.kept.items():
         if frame is not None:
@@ -218,7 +221,7 @@ def _draw_kept(
 def _draw_frame(
     drawing: Drawing, video: Video, frame: np.ndarray, tracks: np.ndarray, visible: np.ndarray
 ) -> np.ndarray:
-    """A frame as a player shows it, with its points."""
+    """Returns `frame` at the video's display size, with the tracked points drawn on it."""
     size = video.display_size
     if size != video.size:
         frame = cv2.resize(frame, size[::-1], interpolation=cv2.INTER_CUBIC)
@@ -239,11 +242,15 @@ def _labels_item(video: Video) -> Item:
     frames = [f"{name}/frames/{number:06d}.jpg" for number in range(video.length)]
     content = content_of(*video.files())
     item = Item(name, [f"{name}/tracks.npz", *frames], source=video.path, content=content)
-    return item._replace(former_content=content_of(video.files()[0], middle_only=True))  # 0.13
+    # Version 0.13 recorded this other digest
+    return item._replace(former_content=content_of(video.files()[0], middle_only=True))
 
 
 def _unrecorded(out: Path) -> list[str]:
-    """The results of a version without records. Labels have no queries and no uncertainty."""
+    """Lists the result files of older versions, which kept no record of their outputs.
+
+    Unlike a label file, a result's tracks.npz contains "queries" and "uncertainty".
+    """
     with blame(out), np.load(out / "tracks.npz") as arrays:
         if not {"queries", "uncertainty"} <= set(arrays):
             return []

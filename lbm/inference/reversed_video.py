@@ -9,14 +9,14 @@ import numpy as np
 from common.files.video import VideoReader
 from common.runtime.memory import free_memory
 
-_PART_BYTES = 2**28  # of decoded frames that are in memory at a time, at most
+_PART_BYTES = 2**28  # maximum size of the decoded frames held in memory at once
 
 
 def read_backwards(video: VideoReader, count: int) -> Iterator[np.ndarray]:
-    """The first `count` frames (H, W, 3) uint8 RGB of a video, the last one first.
+    """Yields the first `count` frames (H, W, 3) uint8 RGB of `video` in reverse order.
 
-    Videos decode forwards only, so they are read in parts. Seeking can miss, as in a file with
-    wrong timestamps: a part with the wrong checksums is decoded from the video's start.
+    Videos only decode forwards, so they are read in chunks. Seeking can be inexact, e.g. with wrong
+    timestamps. A chunk whose checksums do not match is decoded again from the start of the video.
     """
     times, checksums = [], []
     for frame in islice(video.frames(), count):

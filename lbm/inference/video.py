@@ -15,19 +15,20 @@ from .reversed_video import read_backwards
 
 
 class Video:
-    """The frames (H, W, 3) uint8 RGB of a video file or of a folder of images, read one at a
-    time. An image that cannot be read is replaced by the one before it. but: a file to leave out.
+    """Iterates over the frames (H, W, 3) uint8 RGB of a video file or a folder of images.
+
+    An unreadable image is replaced by the previous one. `but` is a file in the folder to skip.
     """
 
     def __init__(self, path: Path, limit: int | None = None, but: Path | None = None) -> None:
         self.path = path
         self.limit = limit
         self.fps = 25.0  # frames per second
-        self.names: list[str] | None = None  # of the images
-        self.reader: VideoReader | None = None  # of a video file
-        self.times: list[float] = []  # in seconds, of the frames of a file that have been read
-        self.damaged: dict[str, str] = {}  # names, and why
-        self.kept: dict[int, np.ndarray | None] = {}  # the frames of these numbers, once read
+        self.names: list[str] | None = None  # image file names, if `path` is a folder
+        self.reader: VideoReader | None = None  # set if `path` is a video file
+        self.times: list[float] = []  # timestamps in seconds of the video frames read so far
+        self.damaged: dict[str, str] = {}  # {name of an unreadable image: error message}
+        self.kept: dict[int, np.ndarray | None] = {}  # frames to cache, by index; None until read
         if path.is_dir():
             self.names = [file.name for file in list_photographs(path) if file != but][:limit]
             if not self.names:
@@ -37,7 +38,7 @@ class Video:
             self.fps = self.reader.fps
         else:
             raise FileNotFoundError(f"{path}: no such video file or folder of frames")
-        # Height and width; as a player shows them, which differs if the pixels are not square
+        # Both are (height, width). The display size differs if the pixels are not square
         self.size = self.reader.size if self.reader else next(iter(self)).shape[:2]
         self.display_size = self.reader.display_size if self.reader else self.size
 
@@ -78,7 +79,7 @@ class Video:
         return [self.path / name for name in self.names] if self.names else [self.path]
 
     def has_frame(self, number: int) -> bool:
-        """Whether the video is so long. A file that does not say is decoded up to there."""
+        """Returns whether frame `number` exists. Decodes up to it if the length is unknown."""
         if self.reader is None:
             return number < len(self.names or ())
         if self.limit is not None and number >= self.limit:
@@ -89,7 +90,7 @@ class Video:
 
 
 class Backwards:
-    """The first `length` frames of a `Video` that has been read before, the last one first."""
+    """Iterates in reverse over the first `length` frames of a `Video` that was already read."""
 
     def __init__(self, video: Video, length: int) -> None:
         self.video = video

@@ -1,5 +1,6 @@
-"""mmcv's CUDA kernels for the reading step of multi-scale deformable attention. They compute in
-float32: mmcv would cast the places to the dtype of the values.
+"""mmcv's CUDA kernels for the sampling step of multi-scale deformable attention.
+
+They run in float32, because mmcv would cast the sampling locations to the dtype of the values.
 """
 
 import functools
@@ -18,7 +19,7 @@ except ImportError as error:
 
 @functools.cache
 def _level_table(shapes: tuple[int, ...], device: torch.device) -> tuple[Tensor, Tensor]:
-    """int64 (levels, 2) and (levels,): height and width, and the first cell of each level."""
+    """Returns each level's height and width (levels, 2) and start index (levels,), as int64."""
     sizes = torch.tensor(shapes).view(-1, 2)
     cells = sizes.prod(1)
     return sizes.to(device), (cells.cumsum(0) - cells).to(device)

@@ -1,5 +1,6 @@
-"""Kernels for the reading step of deformable attention, made an operator: torch.compile and fake
-tensors see one call of it and not the kernels.
+"""Wraps kernels for the sampling step of deformable attention as a custom PyTorch operator.
+
+torch.compile and fake tensors then see a single operator call instead of the kernels.
 """
 
 from collections.abc import Callable
@@ -8,15 +9,17 @@ from typing import Any
 import torch
 from torch import Tensor
 
-# The folder may be imported under several names, and an operator may be made once only.
+# This package may be imported under several names, but an operator can be registered only once.
 NAMESPACE = __name__.replace(".", "_")
-# torch 2.6 does not read `list[int]` off a signature.
+# An explicit schema, because PyTorch 2.6 cannot infer `list[int]` from a signature.
 INPUTS = "Tensor value, Tensor places, Tensor weights, int[] shapes"
 
 
 def as_operator(name: str, forward: Callable, backward: Callable) -> Callable:
-    """`deform_attn.sample_torch` by other kernels: forward(value, places, weights, shapes), shapes
-    (h, w, h, w, ...), and backward(grad, value, places, weights, shapes) -> float32 gradients.
+    """Returns a replacement for `deform_attn.sample_torch` that runs the given kernels.
+
+    forward(value, places, weights, shapes): `shapes` is flattened to (h, w, h, w, ...).
+    backward(grad, value, places, weights, shapes): returns float32 gradients.
     """
     operator = f"{NAMESPACE}::{name}"
     read = torch.library.custom_op(

@@ -1,4 +1,4 @@
-"""Which files of its output folder `data.py convert` replaces: the clips of each video."""
+"""Tracks the clips of each video in the output folder, which `data.py convert` replaces."""
 
 import io
 import os
@@ -24,7 +24,10 @@ from . import _prepared
 
 
 class Converted:
-    """The clips in OUT/kubric, and what `prepare` has made of them. Checks all videos at once."""
+    """The clips in OUT/kubric and their copies made by `prepare`.
+
+    The constructor checks the outputs of all videos up front.
+    """
 
     def __init__(
         self,
@@ -52,7 +55,7 @@ class Converted:
         return self.source_of[video].name if video in self.source_of else video.name
 
     def job_of(self, video: Path) -> Item:
-        """A video's item without its files, which is all that `Sources` needs."""
+        """Returns the `Item` of `video` without its file list, which `Sources` does not need."""
         source = self.source_of.get(video)
         return Item(
             self.name_of(video), source=video, job=source.job(source.side) if source else ""
@@ -60,8 +63,9 @@ class Converted:
 
     @contextmanager
     def resuming(self, video: Path, starts: Sequence[int] = ()) -> Iterator[Journal]:
-        """Replace the clips of a video by those that the block writes into the journal's folder.
-        starts: their first frames, unless these are multiples of the stride.
+        """Replaces the clips of `video` by those that the block writes into the journal's folder.
+
+        starts: the first frame of each clip; needed only if not a multiple of the stride.
         """
         with self.outputs.resuming(self._item(video, starts)) as journal:
             yield journal
@@ -69,7 +73,7 @@ class Converted:
 
     @contextmanager
     def staging(self, video: Path, starts: Sequence[int] = ()) -> Iterator[Path]:
-        """For programs of released versions: `resuming`, which yields the folder of the clips."""
+        """Like `resuming`, but yields the clips' folder. Kept for backward compatibility."""
         with self.resuming(video, starts) as journal:
             yield journal.folder / "kubric"
 
@@ -78,7 +82,7 @@ class Converted:
 
     @contextmanager
     def writing(self, video: Path) -> Iterator[None]:
-        """For programs of released versions, as is `remove`: replace the clips in place."""
+        """Replaces the clips in place. Kept for backward compatibility, as is `remove`."""
         self._remove_copies(video)
         with self.outputs.writing(self._item(video)):
             yield
@@ -95,8 +99,10 @@ class Converted:
             self.copies.remove(item)
 
     def _item(self, video: Path, moved: Sequence[int] = ()) -> Item:
-        """All clips that a video can give. Those that are there under its name count too, as they
-        might have frames that are now held out.
+        """Returns an `Item` with the files of all clips that can be cut from `video`.
+
+        It also lists the existing clips under the video's name, because they may contain frames
+        that are now held out.
         """
         length = len(_frames_of(video))
         starts = sorted({*range(0, length - self.frames + 1, self.stride), *moved})
@@ -114,7 +120,10 @@ class Converted:
         return [file for clip in clips for file in _files_of(clip, frames[clip])]
 
     def _unrecorded(self, video: Path, files: list[str]) -> list[str]:
-        """The clips under a video's name, if the first one begins with its frame of that number."""
+        """Returns `files` if the first existing clip under this video's name came from `video`.
+
+        The clip's first image is compared with the matching video frame. Returns [] if they differ.
+        """
         clip = self.earlier[self.name_of(video)][0]
         name = _frames_of(video)[int(clip.rpartition("_")[2])]
         first = read_image(self.root / clip / "frames" / "000.png")
@@ -133,13 +142,13 @@ def _as_source(video: Path, options: tuple[int, int]) -> Source:
 
 
 def _frames_of(video: Path) -> list[str]:
-    with suppress(OSError, ValueError, KeyError, TypeError):  # `read_own` names the fault
+    with suppress(OSError, ValueError, KeyError, TypeError):  # `read_own` reports the error
         return [str(name) for name in read_npz(video / "tracks.npz")["frames"]]
     return []
 
 
 def _clips_in(out: Path) -> dict[str, list[str]]:
-    """The clips of a converted set, by their video's name."""
+    """Returns {video name: clip names} for the converted data set in `out`."""
     clips: dict[str, list[str]] = {}
     for clip in storage.list_folders(out / "kubric"):
         if found := re.fullmatch(r"(.*)_\d{4,}", clip):
@@ -148,7 +157,7 @@ def _clips_in(out: Path) -> dict[str, list[str]]:
 
 
 def sides_in(out: Path) -> dict[str, str]:
-    """{video: side} of a converted set."""
+    """Returns {video name: TRAIN, VAL or BOTH} for the converted data set in `out`."""
     sides = dict.fromkeys(_clips_in(out), TRAIN)
     path = out / "tapvid_davis.pkl"
     for name in _read_names(path)[0] if path.exists() else []:
@@ -165,8 +174,10 @@ def _files_of(clip: str, frames: list[str]) -> list[str]:
 def other_videos(
     path: Path, videos: list[Path], converted: Converted, overwrite: bool
 ) -> dict[str, bool]:
-    """{name: whether it is trained on} of the videos in a TAP-Vid file that are not among `videos`.
-    InTheWay if `convert` did not write the file; with `overwrite` its other videos stay.
+    """Returns {name: is trained on} for the videos of a TAP-Vid file that are not in `videos`.
+
+    Raises InTheWay if `convert` did not write the file, unless `overwrite` is set. In that case
+    the file's other videos are kept.
     """
     if not path.exists():
         return {}
@@ -179,13 +190,15 @@ def other_videos(
 
 
 def names_in(path: Path) -> set[str]:
-    """The videos of a TAP-Vid file, if it exists."""
+    """Returns the video names in a TAP-Vid file, or an empty set if the file does not exist."""
     return set(_read_names(path)[0]) if path.exists() else set()
 
 
 def _read_names(path: Path) -> tuple[list[str], bool]:
-    """The videos of a TAP-Vid file, and whether it is by `convert`: that writes one pickle for each
-    name and video, and in earlier versions wrote a single one, with the extra entry `known`.
+    """Returns the video names in a TAP-Vid file, and whether `convert` wrote the file.
+
+    `convert` writes a separate pickle for each name and video. Earlier versions wrote a single
+    pickle, which is recognized by the extra entry `known`.
     """
     with open(path, "rb") as file:
         if entries := video_file.index(path, file):
@@ -195,7 +208,10 @@ def _read_names(path: Path) -> tuple[list[str], bool]:
 
 
 def pickle_starts(file: io.BufferedReader) -> list[int]:
-    """For programs of released versions: where each pickle in a file begins, and the last ends."""
+    """Returns the start offset of each pickle in `file`, and the end offset of the last one.
+
+    Kept for backward compatibility.
+    """
     codes = pickletools.genops(file)
     return [at for code, _, at in codes if code.name in ("PROTO", "STOP") and at is not None]
 

@@ -11,7 +11,7 @@ from common.runtime.bars import progress_bar
 
 
 class Frames:
-    """Stands in for an array (T, H, W, 3) uint8 where that is only sliced and iterated over."""
+    """A lazy stand-in for a (T, H, W, 3) uint8 array that supports only slicing and iteration."""
 
     def __init__(self, paths: list[Path], size: tuple[int, ...]) -> None:
         self.paths = paths
@@ -31,12 +31,12 @@ class Frames:
 
 
 def png_of(image: np.ndarray) -> bytes:
-    """A frame as the file that `write_image` would write."""
+    """Returns the PNG bytes that `write_image` would write for `image`."""
     return cv2.imencode(".png", cv2.cvtColor(image, cv2.COLOR_RGB2BGR))[1].tobytes()
 
 
 def open_frames(folder: Path, names: list[str]) -> Frames:
-    """Decodes each image once, so that a faulty video is refused before any of it is written."""
+    """Returns lazy `Frames`. Decodes each image once, so that a bad video fails before writing."""
     paths = [folder / name for name in names]
     bar = progress_bar(paths, f"read {folder.parent.name}", unit="frame", leave=False)
     sizes = {read_image(path).shape[:2] for path in bar}

@@ -25,7 +25,7 @@ def open_outputs(root: Path, out: Path, names: list[str], overwrite: bool) -> Ou
 
 
 def check(root: Path, outputs: Outputs, items: list[Item]) -> None:
-    """`Outputs.check`, which accepts a root that has been moved or renamed."""
+    """Runs `Outputs.check`, allowing for a source `root` that has been moved or renamed."""
     stored_id = load_ids(outputs.folder)
     known = [item for item in items if stored_id(item.name)]
     for item, image in zip(known, first_images(root, (it.name for it in known)), strict=True):
@@ -43,7 +43,7 @@ def snapshot(root: Path, out: Path, quality: int) -> copies.Snapshot:
 def record(
     root: Path, out: Path, origin: copies.Snapshot, names: list[str], done: set[str]
 ) -> None:
-    """Store what the copies were made from. done: the sequences that are now up to date."""
+    """Records the sources of the copies. done: the sequences that are now up to date."""
     renewed = [name for name in names if name in done]
     if _is_same(root, out):  # a copy whose frames were deleted keeps its ID
         images = ((name, first_frame(root / name)) for name in renewed)
@@ -51,7 +51,7 @@ def record(
     else:
         save_ids(out, zip(renewed, first_images(root, renewed), strict=True))
     copies.save(out, origin, failed=set(names) - done, add=True)
-    # They are not removed, because they may be all that is left of a sequence
+    # Keep copies whose source is gone: they may be all that is left of a sequence
     others = sorted(set(storage.list_folders(out)).difference(names))
     others = [name for name in others if find_tracks(out / name)]
     if others:
@@ -62,7 +62,10 @@ def record(
 
 
 def originals(folder: Path, in_place: bool) -> list[Path]:
-    """What a sequence is prepared from. In place, a copy counts only if its original is gone."""
+    """Returns the paths that a sequence is prepared from.
+
+    With `in_place`, a prepared copy counts as a source only if its original is gone.
+    """
     tracks = [folder / f"{folder.name}.npy", folder / f"{folder.name}.npz"]
     frames = [folder / "frames", *(folder / name for name in ARRAYS)]
     if in_place and tracks[0].exists():
@@ -73,7 +76,7 @@ def originals(folder: Path, in_place: bool) -> list[Path]:
 
 
 def item_of(root: Path, out: Path, name: str, quality: int) -> Item:
-    """The copies of a sequence. Its job changes with the originals and the quality."""
+    """Returns the `Item` of a sequence's copies. Its `job` hash covers sources and `quality`."""
     sources = originals(root / name, _is_same(root, out))
     wanted = (f"{name}.npz", ARRAYS[bool(quality)])
     files = [f"{name}/{file}" for file in wanted if not _is_among(out / name / file, sources)]
@@ -85,7 +88,7 @@ def item_of(root: Path, out: Path, name: str, quality: int) -> Item:
 
 
 def unrecorded(source: Path, target: Path) -> list[str]:
-    """The copies of an earlier `prepare`, unless their tracks have been edited since."""
+    """Returns the files of an earlier, unrecorded `prepare`; [] if their tracks were edited."""
     original, copy = source / f"{source.name}.npy", target / f"{target.name}.npz"
     tracks = read_npz(copy)
     if list(tracks) != ["coords", "visibility", "known"]:
@@ -100,7 +103,7 @@ def unrecorded(source: Path, target: Path) -> list[str]:
 
 
 def _version(path: Path) -> list[tuple[str, int, int]]:
-    """Name, size and time of a file, or of each in a folder."""
+    """Returns (name, size, modification time) of a file, or of each file in a folder."""
     files = sorted(path.iterdir()) if path.is_dir() else [path]
     return [(file.name, file.stat().st_size, file.stat().st_mtime_ns) for file in files]
 

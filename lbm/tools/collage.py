@@ -24,15 +24,18 @@ from common.sets.collage import detailed_place, read_photos
 
 from .data import write_sequence
 
-POINTS = 256  # tracks of a clip
-SOLVE = 12  # steps in which a point's place is found
+POINTS = 256  # tracks per clip
+SOLVE = 12  # fixed-point iterations to find a point's pixel position
 
 
 class Piece:
-    """A photograph on a surface that moves. Coordinates are its pixels, from the piece's middle.
+    """A moving surface textured with a photo.
 
-    places: (T, 2, 3), from coordinates to each frame; bends: (T, 4), amplitudes of waves. extent:
-    half of its width and height, infinite for the ground. rim: waves of its outline.
+    Surface coordinates are in photo pixels, measured from the centre of the piece.
+    places: (T, 2, 3) affine maps from surface coordinates to each frame.
+    bends: (T, 4) amplitudes of the sine waves that deform the surface.
+    extent: half width and half height; infinite for the background.
+    rim: amplitudes of the sine waves along the outline.
     """
 
     def __init__(
@@ -55,20 +58,20 @@ class Piece:
         turn[:, :, 1] *= slant[:, None]
         self.places = np.concatenate([turn, (middle + drift)[..., None]], 2)
         self.bends = np.stack([wander(rng, frames, 2 * pace) for _ in range(4)], 1)
-        self.waves = rng.uniform(0.5, 1.5, 4) * 2 * np.pi / width  # a slope far below 1
+        self.waves = rng.uniform(0.5, 1.5, 4) * 2 * np.pi / width  # keeps the bend's slope << 1
         self.light = 1 + wander(rng, frames, 0.05)
         self.extent = rng.uniform(0.1, 0.35, 2) * width / zoom[0]
         self.rim = rng.normal(0, 0.08, 5) * (rng.random() < 0.7)
         self.is_box = rng.random() < 0.3
 
     def coordinates(self, frame: int, points: np.ndarray) -> np.ndarray:
-        """Of pixels (..., 2) of a frame."""
+        """Maps pixel positions (..., 2) in `frame` to surface coordinates."""
         place = self.places[frame]
         straight = (points - place[:, 2]) @ np.linalg.inv(place[:, :2]).T
         return straight + self.bend(frame, points)
 
     def pixels(self, frame: int, coordinates: np.ndarray) -> np.ndarray:
-        """The reverse."""
+        """Maps surface coordinates to pixel positions in `frame`: the inverse of `coordinates`."""
         place = self.places[frame]
         points = coordinates @ place[:, :2].T + place[:, 2]
         for _ in range(SOLVE):
@@ -81,7 +84,7 @@ class Piece:
         return wave[..., :2] + wave[..., 2:]
 
     def cover(self, coordinates: np.ndarray) -> np.ndarray:
-        """How far within its rim they are, in pixels of the photograph; negative outside."""
+        """Returns how far `coordinates` lie inside the outline (photo pixels; negative outside)."""
         x, y = np.moveaxis(coordinates / self.extent, -1, 0)
         if self.is_box:
             radius = np.maximum(abs(x), abs(y))
@@ -94,7 +97,7 @@ class Piece:
 
 
 def wander(rng: np.random.Generator, frames: int, step: float) -> np.ndarray:
-    """A random walk (T,) that begins at 0, half of it at an even speed."""
+    """Returns a random walk (T,) from 0. Each step is a constant drift plus noise of equal std."""
     steps = rng.normal(0, step / 2) + rng.normal(0, step / 2, frames)
     return np.cumsum(steps) - steps[0]
 
@@ -117,12 +120,12 @@ def render(pieces: list[Piece], frame: int, size: tuple[int, int]) -> np.ndarray
 def follow(
     rng: np.random.Generator, pieces: list[Piece], frames: int, size: tuple[int, int]
 ) -> tuple[np.ndarray, np.ndarray]:
-    """POINTS tracks (P, T, 2), each of a point that some frame shows, and where they are hidden."""
+    """Returns POINTS tracks (P, T, 2), each visible in some frame, and their occlusion (P, T)."""
     bounds = size[::-1]
     starts = np.where(rng.random(POINTS) < 0.7, 0, rng.integers(frames, size=POINTS))
     chosen = rng.uniform(0, 1, (POINTS, 2)) * bounds
     owner = np.zeros(POINTS, int)  # the last piece that covers a point
-    anchors = np.zeros((POINTS, 2))  # coordinates on it
+    anchors = np.zeros((POINTS, 2))  # the point's surface coordinates on that piece
     for number, piece in enumerate(pieces):
         for frame in range(frames):
             mine = np.flatnonzero(starts == frame)
@@ -147,7 +150,7 @@ def follow(
 def clip(
     rng: np.random.Generator, photos: list[np.ndarray], frames: int, size: tuple[int, int]
 ) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """Frames (T, H, W, 3) uint8, tracks (P, T, 2) in pixels, and where they are hidden (P, T)."""
+    """Returns frames (T, H, W, 3) uint8, tracks (P, T, 2) in pixels, and occlusion (P, T)."""
     pace = 2 ** rng.uniform(-4, -0.5)
     pieces = [Piece(rng, photos, size, frames, pace) for _ in range(rng.integers(2, 8))]
     pieces[0].extent = np.full(2, np.inf)
@@ -172,7 +175,7 @@ def main() -> None:
     add_overwrite(parser)
     args = parser.parse_args()
     outputs = Outputs(args.out, "collage.py", args.photos, args.overwrite, "folder")
-    sequences = ["[0-9]*/frames/*", "[0-9]*/*.np[yz]"]  # any that training would take for clips
+    sequences = ["[0-9]*/frames/*", "[0-9]*/*.np[yz]"]  # files that training would read as clips
     item = Item("clips", patterns=sequences)
     outputs.check([item])
     folders = read_photos(args.photos)
@@ -180,7 +183,7 @@ def main() -> None:
     with locked(args.out), outputs.converting(item) as stage:
         for number in progress_bar(range(args.clips), "collage", unit="clip"):
             rng = np.random.default_rng([args.seed, number])
-            photos = folders[rng.integers(len(folders))]  # each folder in as many clips
+            photos = folders[rng.integers(len(folders))]  # every folder is equally likely
             video, coords, hidden = clip(rng, photos, args.frames, size)
             truth = coords.swapaxes(0, 1), ~hidden.T, np.ones_like(hidden.T)
             write_sequence(stage / f"{number:04d}", video, *truth)

@@ -1,1 +1,1 @@
-"""The parts of train.py: compiling, CUDA graphs, the rule for visibility, and earlier runs."""
+"""Helpers for train.py: compilation, CUDA graphs, visibility training, and resuming old runs."""

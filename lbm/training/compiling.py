@@ -13,7 +13,7 @@ from ..model import LBM, compile_step
 
 
 def compile_regions(state: TrainState, cfg: Config, tell: Callable[[str], None]) -> None:
-    """Compile as `cfg.compile` says. `tell` gets the lines for the log, now and during the run."""
+    """Compiles the regions if `cfg.compile` is enabled. `tell` logs, now and during the run."""
     model = cast(LBM, state.model)
     is_automatic = cfg.compile == "auto" and model.device.type == "cuda"
     if cfg.compile != "on" and not is_automatic:

@@ -1,4 +1,4 @@
-"""What runs of earlier versions need to resume with the same command."""
+"""Backward compatibility: lets runs of earlier versions resume with the same command."""
 
 import os
 from pathlib import Path
@@ -13,7 +13,11 @@ from ..weights import RESNET_WIDTH
 
 
 def workspace(name: str, default: str) -> str:
-    """The workspace; lbm_run for runs from when that was the default; never the source folder."""
+    """Returns the workspace folder, normally `name`.
+
+    Returns `default` if `name` is the source folder and holds no checkpoint. Returns lbm_run, the
+    former default, if that holds a run and `name` is the default and does not exist yet.
+    """
     source = Path(__file__).parents[1]
     if Path(name).resolve() == source and not (source / "checkpoint").is_dir():
         if os.environ.get("RANK", "0") == "0":
@@ -26,7 +30,10 @@ def workspace(name: str, default: str) -> str:
 
 
 def resizes(cfg: Any) -> bool:
-    """`data.resize` if the config leaves it open: false for runs of the first version only."""
+    """Returns `data.resize`, or if that is null, the value stored with the run being resumed.
+
+    The fallback is True, except for runs of the first version.
+    """
     if cfg.data.resize is not None:
         return cfg.data.resize
     found = find_checkpoint(cfg.checkpoint or "none") or find_checkpoint(cfg.workspace)
@@ -39,8 +46,9 @@ def resizes(cfg: Any) -> bool:
 
 
 def keep_random_backbone(cfg: config.Config, saved: Saved | None, log: Logger) -> None:
-    """Where a resumed run began with a random ResNet-18, as was the default up to 6f41629, spell
-    that out in `cfg`, so that the run's config.yaml still describes it.
+    """Sets `cfg.allow_random_backbone` if the resumed run started with a random ResNet-18.
+
+    That was the default up to commit 6f41629. This keeps the run's config.yaml accurate.
     """
     if not (saved and saved.folder and saved.resumes):
         return
@@ -56,7 +64,7 @@ def keep_random_backbone(cfg: config.Config, saved: Saved | None, log: Logger) -
 
 
 def keep_batch_statistics(cfg: config.Config, saved: Saved | None) -> None:
-    """Up to 0.9, batch norms used each batch's statistics with `lora` too. Such runs go on so."""
+    """Keeps the BatchNorm mode of a resumed LoRA run. Versions up to 0.9 used batch statistics."""
     if not (cfg.lora and saved and saved.folder and saved.resumes):
         return
     if cfg.bn is None and "bn" not in cfg.typed:

@@ -16,7 +16,7 @@ from ..eval import Tracker, count_videos, score, tracker
 from ..model import LBM, MEMORY
 from ..weights import stored_settings
 
-_VIDEOS = FEW  # at most, which bounds the time
+_VIDEOS = FEW  # maximum number of videos to score, to limit the run time
 
 
 def refinement_of(model: LBM, root: str, cfg: Config) -> Refinement:

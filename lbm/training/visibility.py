@@ -1,8 +1,9 @@
 """The option `train_visibility`.
 
-null: fine-tuning balances each clip's labels, see `loss.with_balanced_visibility`. true: the
-published loss. false: the clips do not train the head that predicts visibility and uncertainty.
-Leaving out the visibility's loss alone would not do, as the two outputs share all layers.
+null: when fine-tuning, balance each clip's labels; see `loss.with_balanced_visibility`.
+true: use the published loss.
+false: do not train the head that predicts visibility and uncertainty on the clips. Dropping only
+the visibility loss would not be enough, because the two outputs share all their layers.
 """
 
 from collections.abc import Callable
@@ -29,14 +30,17 @@ def choose_rule(cfg: Config, run: Run) -> None:
 
 
 def protect_outputs(state: TrainState, cfg: Config, run: Run) -> list[str]:
-    """Apply that choice to a started run. Returns patterns for the heads that may not change."""
+    """Applies the result of `choose_rule` after the run has started.
+
+    Returns name patterns of the heads that are allowed to get no gradient, for `UnusedHeads`.
+    """
     state.protected = run.protected_outputs if cfg.train_visibility is None else []
     describe(state)
     return ["*.vis_head."] if cfg.train_visibility is False else []
 
 
 def is_trained(cfg: Config, saved: Saved | None, log: Logger) -> bool | None:
-    """`train_visibility`. A resumed run goes on as it began."""
+    """Returns the effective `train_visibility`. A resumed run keeps its original behaviour."""
     if cfg.validation or not (saved and saved.folder and saved.resumes):
         return cfg.train_visibility
     began_with = saved.record.options.get("train_visibility")
@@ -50,7 +54,10 @@ def is_trained(cfg: Config, saved: Saved | None, log: Logger) -> bool | None:
 
 
 def outputs_to_protect(cfg: Config, saved: Saved | None) -> list[str]:
-    """For `Run.protected`: the visibility, if a new run starts from weights."""
+    """Returns the outputs for `Run.protected`.
+
+    Visibility is protected if a new run starts from trained weights and `train_visibility` is null.
+    """
     is_fine_tuning = not saved.resumes if saved else cfg.init
     return ["visibility"] if is_fine_tuning and cfg.train_visibility is None else []
 
@@ -63,7 +70,7 @@ def describe(state: TrainState) -> None:
 
 
 def untrained(read: _Read) -> _Read:
-    """`read`, of whose samples only the replayed ones train visibility and uncertainty."""
+    """Wraps `read` so that only replay samples train visibility and uncertainty."""
 
     def read_marked(*arguments: Any) -> dict[str, Any]:
         sample = read(*arguments)
@@ -76,7 +83,7 @@ def untrained(read: _Read) -> _Read:
 
 from ..dataset import KubricDataset, clips_of
 
-_PROBED = 16  # clips in which a hidden point is looked for
+_PROBED = 16  # number of clips to search for an occluded point
 
 
 def choose(cfg: Config, saved: Saved | None, dataset: object, log: Logger) -> None:
@@ -93,11 +100,11 @@ def choose(cfg: Config, saved: Saved | None, dataset: object, log: Logger) -> No
 
 
 def _lacks_hidden(dataset: KubricDataset) -> bool:
-    """Whether clips from all over a set have no point that is inside the frame, but hidden."""
+    """Whether evenly spaced clips of `dataset` contain no occluded point inside the frame."""
     count = len(dataset.names)
     has_read = False
     for number in np.linspace(0, count - 1, min(count, _PROBED)).astype(int).tolist():
-        with suppress(OSError, ValueError):  # the training names a clip that cannot be read
+        with suppress(OSError, ValueError):  # unreadable clips are reported during training
             clip = clips_of(dataset).open(str(dataset.names[number]))
             places = clip.coords[clip.hidden & clip.known]
             if len(places):

@@ -1,5 +1,6 @@
-"""Further inputs of the network, such as sparse depth. Training, validation and the drawn samples
-all get them here: the keys of a sample that the network lists in `MoGe.input_keys`.
+"""Extra network inputs, such as sparse depth: the sample keys listed in `MoGe.input_keys`.
+
+Training, validation and sample visualization all get these inputs through this module.
 """
 
 from collections.abc import Callable, Iterable
@@ -10,7 +11,7 @@ from torch import nn
 
 from common.files.disk import tell_once
 
-# Of the samples of training and evaluation, and of what the losses are given
+# Built-in keys of training samples, evaluation samples and the inputs of the losses
 OWN_KEYS = frozenset(
     "image depth intrinsics normal points valid focal depth_mask depth_mask_fin depth_mask_inf"
     " is_metric shows_depth has_sharp_boundary negative_depth_passes label_type name path set"
@@ -19,12 +20,12 @@ OWN_KEYS = frozenset(
 
 
 def input_keys_of(network: object) -> tuple[str, ...]:
-    """Empty for a baseline, or for a caller's own network."""
+    """Returns `network.input_keys`, or () for a baseline or custom network that has none."""
     return getattr(network, "input_keys", ())
 
 
 def further_inputs(network: object, sample: dict[str, Any]) -> dict[str, Any]:
-    """Keyword arguments of `forward` from a batch, or of `infer` from a sample."""
+    """Returns the extra keyword arguments for `forward` (from a batch) or `infer` (a sample)."""
     inputs = {}
     for key in input_keys_of(network):
         if key in sample:
@@ -35,7 +36,7 @@ def further_inputs(network: object, sample: dict[str, Any]) -> dict[str, Any]:
 
 
 def warn_of_unlisted(model: nn.Module, keys: Iterable[str], say: Callable[[str], None]) -> None:
-    """Warn of further keys of the data that `forward` takes, but would not be given."""
+    """Warns about data `keys` that `forward` accepts but that are missing from `input_keys`."""
     taken = signature(model.forward).parameters.keys() & set(keys)
     for key in sorted(taken.difference(input_keys_of(model))):
         remedy = "add it to the network's `input_keys`, so that training and validation pass it"

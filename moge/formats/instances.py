@@ -1,19 +1,20 @@
-"""Where instances come from: folders (readers.py), or a user's class, named as FILE.py:NAME.
+"""Sources of instances: folders (readers.py), or a user's data set class, FILE.py:NAME.
 
 Training, evaluation and the data check open either with `open_instances`. An item of a class has
 
     image          (H, W, 3) RGB in 0..255
     depth          (H, W) z depth; 0, negative or NaN where unknown, infinite for sky
-    intrinsics     (3, 3) in pixels, whose centres are whole numbers
+    intrinsics     (3, 3) in pixels, with pixel centres at whole numbers
 and may have
-    is_metric      True: the depth is in metres; or "metric", as in meta.json, or "in_metres"
-    valid_mask     (H, W) bool: where the depth counts; or "valid"
-    sky            (H, W) bool: where it is infinite
-    normal         (H, W, 3) in the camera's axes; like normal.png, it is only read by the check
-    segmentation   (H, W) ids, for evaluation, with "labels", {name: id}; otherwise a further key
+    is_metric      True if the depth is in metres. Aliases: "metric" (as in meta.json), "in_metres"
+    valid_mask     (H, W) bool: True where the depth is valid. Alias: "valid"
+    sky            (H, W) bool: True where the depth is infinite
+    normal         (H, W, 3) in camera coordinates; like normal.png, read only by the data check
+    segmentation   (H, W) ids for evaluation, with "labels" {name: id}; otherwise an extra key
 
-Further keys reach the sample: arrays (H, W, ...) follow the image, and all else stays as it is.
-For vectors and maps of other sizes, samples also get `view_warp` and `view_rotation`.
+Extra keys are passed on to the sample. Arrays (H, W, ...) are warped like the image, and all other
+values stay unchanged. If there are vector maps, or maps of other sizes, the sample also gets
+`view_warp` and `view_rotation`.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -36,15 +37,15 @@ from ..readers import read_index, read_instance, read_meta, read_normal
 from .extra_inputs import OWN_KEYS
 
 _OFTEN_MISNAMED = ("valid_mask", "is_metric", "sky", "intrinsics")
-_USUAL_INDEXES = (".index.txt", ".train.txt", ".val.txt")  # which our configs name
+_USUAL_INDEXES = (".index.txt", ".train.txt", ".val.txt")  # the index files that our configs use
 _ORIGINAL = (read_index, read_instance, read_meta, read_normal)
 
 
 class FolderInstances:
-    """The instance folders below a root. depth: the name of their depth maps.
+    """The instance folders below `root`. depth: the file name of their depth maps.
 
-    readers: `read_instance` and its siblings as the calling module has them. A user may have
-    replaced them there, or here.
+    readers: the calling module's `read_instance`, `read_index`, `read_meta` and `read_normal`.
+    A user may monkey-patch these functions either in that module or in this one.
     """
 
     def __init__(self, root: str | Path, depth: str = "depth.png", **readers: Callable) -> None:
@@ -52,22 +53,22 @@ class FolderInstances:
         self.root = root
         self.depth = depth
         self.name = Path(root).name
-        self.location: str | Path | None = root  # to wait for, if it is briefly missing
+        self.location: str | Path | None = root  # path to wait for if it briefly disappears
         self.user_set: UserSet | None = None
 
     def names(self, index: str = ".index.txt") -> Sequence[str]:
         return self._replaced.get("read_index", read_index)(self.root, index)
 
     def where(self, name: str) -> str:
-        """What messages call an instance."""
+        """Returns the location of an instance, for messages."""
         return address_of(Path(self.root) / name)
 
     def read(self, name: str, segmentation: bool = False, normal: bool = False) -> dict[str, Any]:
-        """See `read_instance`. normal: with its "normal", if it has one."""
+        """Reads an instance, see `read_instance`. normal: also read normal.png, if it exists."""
         folder = safe_join(self.root, name)
         read: Callable = self._replaced.get("read_instance", read_instance)
         if "read_instance" in self._replaced and not (segmentation or _needs_three(read)):
-            instance = read(folder, self.depth)  # enough for training
+            instance = read(folder, self.depth)  # two arguments are enough for training
         else:
             instance = read(folder, self.depth, segmentation)
         if normal and storage.is_file(folder / "normal.png"):
@@ -76,7 +77,7 @@ class FolderInstances:
         return instance
 
     def meta(self, name: str) -> dict[str, Any]:
-        """At least the "intrinsics" of an instance, and "metric" if it has that."""
+        """Returns a dict with at least the instance's "intrinsics", and "metric" if present."""
         return self._replaced.get("read_meta", read_meta)(safe_join(self.root, name) / "meta.json")
 
 
@@ -89,8 +90,9 @@ def _needs_three(read: Callable) -> bool:
 
 
 class ClassInstances:
-    """The items of FILE.py:NAME, with the methods of `FolderInstances`. Their names are numbers.
-    A few are read at once, so that a mistake shows before the work begins.
+    """The items of FILE.py:NAME, named by their index, with the interface of `FolderInstances`.
+
+    The constructor reads a few items, so that errors show up early.
     """
 
     def __init__(self, path: str | Path, depth: str = "depth.png") -> None:
@@ -113,8 +115,9 @@ class ClassInstances:
         return self.user_set.where(int(name))
 
     def read(self, name: str, segmentation: bool = False, normal: bool = False) -> dict[str, Any]:
-        """As of a folder, and "path", for the log. The further keys are in "maps", {key: (H, W,
-        ...)}, and "others".
+        """Like `FolderInstances.read`, but also returns "path" (for the log) and the extra keys.
+
+        Extra arrays of shape (H, W, ...) are under "maps", and all other extra keys under "others".
         """
         item = self.user_set.item(int(name))
         instance: dict[str, Any] = {"image": item.image("image"), "path": item.path}
@@ -148,7 +151,7 @@ Instances = FolderInstances | ClassInstances
 def open_instances(
     root: str | Path | Instances, depth: str = "depth.png", **readers: Callable
 ) -> Instances:
-    """The instances of a folder or of FILE.py:NAME; those that are open already as they are."""
+    """Opens the instances of a folder or of FILE.py:NAME. Returns `root` if it is already open."""
     if isinstance(root, Instances):
         return root
     if is_class(root):
@@ -157,7 +160,7 @@ def open_instances(
 
 
 def refuse_class(path: str | Path, command: str) -> None:
-    """ValueError if a command that works on files is given FILE.py:NAME."""
+    """Raises ValueError if `path` is FILE.py:NAME, because `command` needs a folder."""
     if is_class(path):
         remedy = "train.py, eval.py and tools/data.py check accept it directly"
         raise ValueError(f"{path} is a class, and {command} needs a folder: {remedy}")
@@ -169,7 +172,7 @@ def _is_metric(item: Item) -> bool:
 
 
 def _depth_of(item: Item) -> np.ndarray:
-    """(H, W) float32, NaN where unknown."""
+    """Returns the item's depth (H, W) float32: NaN where unknown, infinite for sky."""
     depth = item.array("depth", ("H", "W"), np.float32)
     depth[depth <= 0] = np.nan
     if "valid" in item:
@@ -184,9 +187,9 @@ def _depth_of(item: Item) -> np.ndarray:
 
 
 def _intrinsics_of(item: Item) -> np.ndarray:
-    """(3, 3) float32, in widths and heights of the image."""
+    """Validates the intrinsics and returns them as (3, 3) float32, normalized by the image size."""
     K = item.array("intrinsics", (3, 3), np.float64)
-    K[1, 1] = abs(K[1, 1])  # negative in axes with y up: the same camera
+    K[1, 1] = abs(K[1, 1])  # fy is negative in y-up conventions, but the camera is the same
     fx, fy, cx, cy = K[0, 0], K[1, 1], K[0, 2], K[1, 2]
     pinhole = [[fx, 0, cx], [0, fy, cy], [0, 0, 1]]
     expected = "[[fx, 0, cx], [0, fy, cy], [0, 0, 1]] in pixels"
@@ -203,7 +206,7 @@ def _intrinsics_of(item: Item) -> np.ndarray:
 
 
 def _segments_of(item: Item) -> dict[str, Any]:
-    """Without "labels", every id is a segment."""
+    """Returns the item's "segmentation" and "labels". Without "labels", every id is a segment."""
     ids = item.array("segmentation", ("H", "W"), np.int32)
     labels = item.value("labels", {str(number): number for number in np.unique(ids).tolist()})
     if not isinstance(labels, Mapping):

@@ -1,4 +1,4 @@
-"""Normals of a depth map, for the loader: what `points_to_normal` finds, in a third of its time.
+"""Depth to normals for the data loader. Matches `points_to_normal` in a third of the time.
 
 On a plane the disparity d = 1 / depth is linear in the ray (x, y, 1). With its slopes a and b along
 x and y, the normal is (a, b, d - a x - b y). So no points and no cross products are needed.
@@ -9,17 +9,18 @@ import math
 import cv2
 import numpy as np
 
-STEEP = 1e15  # the slope beyond the border: such a triangle does not count
+STEEP = 1e15  # slope assigned beyond the image border, so that those triangles are ignored
 
 
 def depth_normals(
     depth: np.ndarray, x: np.ndarray, y: np.ndarray, pitch: tuple[float, float], max_angle: float
 ) -> np.ndarray:
-    """Unit normals (H, W, 3) float32, towards the camera, of depth (H, W).
+    """Returns camera-facing unit normals (H, W, 3) float32 for `depth` (H, W).
 
-    x (W,), y (H,): the rays of the columns and rows at depth 1; pitch: their steps. Each pixel
-    takes the mean of the triangles with its neighbours that are seen under less than `max_angle`
-    degrees. NaN where there is none, and where a neighbour has no finite depth.
+    x (W,), y (H,): ray coordinates of the columns and rows at depth 1. pitch: their spacing.
+    Each pixel averages the normals of the triangles that it forms with its neighbours, using only
+    those with a viewing angle below `max_angle` degrees. The result is NaN if no triangle
+    qualifies, or if the pixel or a neighbour has no finite, positive depth.
     """
     x = x.astype(np.float32)
     y = y.astype(np.float32)[:, None]
@@ -29,7 +30,7 @@ def depth_normals(
     across[:, 1:-1] = np.diff(d, axis=1) / np.float32(pitch[0])
     down = np.full((len(y) + 1, len(x)), STEEP, np.float32)
     down[1:-1] = np.diff(d, axis=0) / np.float32(pitch[1])
-    # A normal's product with the ray is d, so it is longer than this if it is seen too obliquely
+    # normal . ray = d, so an unnormalized normal longer than this is viewed beyond `max_angle`
     longest = d / np.sqrt(x**2 + (y**2 + 1)) / np.float32(math.cos(math.radians(max_angle)))
 
     sum_a, sum_b, sum_weights = np.zeros((3, *d.shape), np.float32)

@@ -1,1 +1,1 @@
-"""What infer.py needs: video input, meshes, and the files it writes."""
+"""Video input, meshes and output files for infer.py."""

@@ -8,7 +8,7 @@ from PIL import Image
 
 from ..draw import OPENGL, depth_edges
 
-_PIXELS = 640 * 480  # of an image in which a depth edge spreads over about 3 x 3 pixels
+_PIXELS = 640 * 480  # at this image size, a depth edge spreads over about 3 x 3 pixels
 
 
 def require_trimesh() -> None:
@@ -19,11 +19,12 @@ def require_trimesh() -> None:
 def write_image_mesh(
     path: Path, image: np.ndarray, out: dict[str, np.ndarray], threshold: float
 ) -> int:
-    """Write the result of `MoGe.infer` with a vertex for each pixel, except where the depth steps
-    by more than the share `threshold`. In the file y is up and the camera looks along -z, as in
-    glTF. Returns the number of triangles.
+    """Writes the output of `MoGe.infer` as a mesh, and returns the number of triangles.
+
+    Each pixel becomes a vertex, except where the relative depth change exceeds `threshold`. The
+    file uses glTF's axes: y is up and the camera looks along -z.
     """
-    # The network's output is enlarged to the image, and its edges spread with it
+    # The network's output is upsampled to the image size, which widens its depth edges
     radius = max(1, round((out["mask"].size / _PIXELS) ** 0.5))
     edges = depth_edges(out["depth"], out["mask"], threshold, kernel=2 * radius + 1)
     return _write_glb(path, image, out["points"] * OPENGL, out["mask"] & ~edges)
@@ -32,14 +33,15 @@ def write_image_mesh(
 def write_panorama_mesh(
     path: Path, image: np.ndarray, out: dict[str, np.ndarray], threshold: float
 ) -> int:
-    """The same for the result of `infer_panorama`, whose z axis is up. The mesh closes around the
-    camera.
+    """Like `write_image_mesh`, for the output of `infer_panorama`, whose z axis is up.
+
+    The mesh is joined at the panorama's seam, so it surrounds the camera.
     """
     columns = np.arange(-1, image.shape[1] + 2) % image.shape[1]  # continued across the seam
     mask = out["mask"][:, columns]
     keep = mask & ~depth_edges(out["distance"][:, columns], mask, threshold)
     x, y, z = np.moveaxis(out["points"][:, columns], -1, 0)
-    vertices = np.stack([y, z, x], -1)  # the middle of the panorama, at -x, comes to lie at -z
+    vertices = np.stack([y, z, x], -1)  # maps the centre of the panorama from -x to -z
     return _write_glb(path, image[:, columns[1:-1]], vertices[:, 1:-1], keep[:, 1:-1])
 
 
@@ -66,7 +68,7 @@ def _write_glb(path: Path, image: np.ndarray, vertices: np.ndarray, keep: np.nda
     row, column = np.divmod(np.flatnonzero(used), width)
     uv = np.c_[(column + 0.5) / width, 1 - (row + 0.5) / height]  # trimesh's v points up
     texture = Image.fromarray(image)
-    texture.encoderinfo = {"compress_level": 1}  # for trimesh's PNG: a quarter of the time
+    texture.encoderinfo = {"compress_level": 1}  # trimesh then encodes the PNG 4 times as fast
     material = PBRMaterial(
         baseColorTexture=texture,
         metallicFactor=0.0,  # glTF's default is 1, which looks black without an environment map

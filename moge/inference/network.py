@@ -1,4 +1,4 @@
-"""The options that eval.py and infer.py share, and the network that they select."""
+"""Model options and model loading, shared by eval.py and infer.py."""
 
 import argparse
 from collections.abc import Iterator
@@ -18,7 +18,7 @@ from ..weights import load_model, round_weights
 
 
 def add_model_options(parser: argparse.ArgumentParser, amp: str) -> None:
-    """The options of a model, the same in eval.py and infer.py. amp: the default precision."""
+    """Adds the model options of eval.py and infer.py. `amp` is the default precision."""
     add = parser.add_argument
     add("--version", choices=["v1", "v2"], help="fail unless the weights are this MoGe version")
     level = config.number(float, 0, 9)
@@ -36,7 +36,10 @@ def add_model_options(parser: argparse.ArgumentParser, amp: str) -> None:
 def open_model(
     args: argparse.Namespace, device: torch.device, dtype: torch.dtype | None = None
 ) -> MoGe:
-    """The network that these options mean. dtype: it will only run in this one."""
+    """Loads the model that `args` selects.
+
+    dtype: if given, the weights are rounded to it, and the model must run under that autocast.
+    """
     args.checkpoint = args.checkpoint or included(Path(__file__).parents[1])
     with phase("load the weights"):
         model = load_model(args.checkpoint, "cpu" if dtype else device, args.version)
@@ -46,7 +49,7 @@ def open_model(
 
 
 def model_options(args: argparse.Namespace, device: torch.device) -> dict:
-    """The arguments of `MoGe.infer` that these options mean."""
+    """Converts the command-line options to keyword arguments of `MoGe.infer`."""
     dtype = dist.autocast_dtype(args.amp, device) if device.type == "cuda" else None
     size = {"resolution_level": args.resolution_level, "num_tokens": args.num_tokens}
     return size | {"use_fp16": False, "dtype": dtype}
@@ -54,7 +57,7 @@ def model_options(args: argparse.Namespace, device: torch.device) -> dict:
 
 @contextmanager
 def naming_num_tokens(args: argparse.Namespace) -> Iterator[None]:
-    """If the block runs out of memory with --num_tokens, a ValueError that names the option."""
+    """Turns an out-of-memory error into a ValueError that names --num_tokens, if it was given."""
     try:
         yield
     except Exception as error:

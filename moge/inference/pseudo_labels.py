@@ -6,12 +6,12 @@ import numpy as np
 
 from common.images import write_image
 
-TOLERANCE = 0.05  # relative difference between the depth of an image and of its mirror image
-MEDIAN = 2.0  # of depth without a unit: within what `convert` takes for plausible
+TOLERANCE = 0.05  # largest relative depth difference between an image and its mirror image
+MEDIAN = 2.0  # non-metric depth is scaled to this median, which `convert` accepts as plausible
 
 
 def consistent(depth: np.ndarray, other: np.ndarray) -> np.ndarray:
-    """Pixels (H, W) in which two depth maps, infinite where unknown, agree up to one scale."""
+    """Returns the mask (H, W) where two depth maps agree up to a global scale. inf is unknown."""
     known = np.isfinite(depth) & np.isfinite(other) & (depth > 0) & (other > 0)
     if not known.any():
         return known
@@ -22,8 +22,9 @@ def consistent(depth: np.ndarray, other: np.ndarray) -> np.ndarray:
 def write_labels(
     folder: Path, name: str, image: np.ndarray, out: dict, sure: np.ndarray, metric: bool
 ) -> str:
-    """Write an image with the depth and camera of `MoGe.infer` as `tools/data.py convert` reads
-    them. sure: (H, W), the pixels to keep. Returns a line about it.
+    """Writes an image with its depth and intrinsics in the input format of `tools/data.py convert`.
+
+    out: the output of `MoGe.infer`. sure: mask (H, W) of the pixels to keep. Returns a log line.
     """
     if not sure.any():
         return f"no pseudo-labels for {name}: all pixels are uncertain"

@@ -1,4 +1,4 @@
-"""The files that infer.py writes for an image or a panorama. Those of a video: see video.py."""
+"""The files that infer.py writes for an image or a panorama. For videos, see video.py."""
 
 import glob
 import json
@@ -19,7 +19,7 @@ from ..draw import depth_picture, disparity_limits, normal_picture, write_point_
 from ..readers import read_depth, write_depth, write_instance
 from .mesh import write_image_mesh, write_panorama_mesh
 
-FRAMES = "depth/" + 6 * "[0-9]" + ".npy"  # of a video
+FRAMES = "depth/" + 6 * "[0-9]" + ".npy"  # glob pattern of a video's per-frame depth files
 
 _IMAGE = ["image.jpg", "depth.png", "meta.json", "fov.json", "mask.png", "overview.jpg"]
 _IMAGE += ["depth_vis.png", "normal_vis.png"]
@@ -27,12 +27,14 @@ _PANORAMA = ["image.jpg", "distance.png", "distance_vis.png", "mask.png"]
 _VIDEO = ["fov.json", "times.npy", "depth_vis.mp4"]
 _MAPS = ["depth.npy", "normal.npy", "points.npy"]
 _PANORAMA_MAPS = ["distance.npy", "points.npy"]
-_PNG_LEVEL = 1  # of depth.png: a third of the time of level 7
+_PNG_LEVEL = 1  # compression level of depth.png; takes a third of the time of level 7
 
 
 def item_of(args: Namespace, name: str, is_video: bool, job: str, origin: str = "") -> Item:
-    """The files in OUT/NAME, except for the depth of a video's frames. An image and a video of the
-    same name, as in a Live Photo, share the folder. origin: see `Item.origins`.
+    """Returns the `Item` for the files in OUT/NAME, except a video's per-frame depth.
+
+    An image and a video with the same name, as in a Live Photo, share the folder.
+    origin: see `Item.origins`.
     """
     optional = [*_MAPS, *_PANORAMA_MAPS, "pointcloud.ply", "mesh.glb"]
     if is_video:
@@ -61,8 +63,9 @@ def frames_item(out: Path, name: str, origin: str, part: str = "depth") -> Item:
 
 
 def keep_other_fov(folder: Path, new: Path, is_video: bool) -> list[str]:
-    """If fov.json in `folder` belongs to the other half of a Live Photo, copy it into `new` under
-    another name. Returns a line about that.
+    """Preserves the fov.json of the other half (image or video) of a Live Photo.
+
+    If `folder` has such a file, copies it into `new` under another name and returns a log line.
     """
     other, its_file = ("image", "meta.json") if is_video else ("video", "times.npy")
     copy = folder / f"fov_{other}.json"
@@ -73,7 +76,10 @@ def keep_other_fov(folder: Path, new: Path, is_video: bool) -> list[str]:
 
 
 def _unrecorded(out: Path, name: str) -> list[str]:
-    """The results of a version without records. No data set has fov.json or distance_vis.png."""
+    """Lists the result files of older versions, which kept no record of their outputs.
+
+    Results are recognized by fov.json or distance_vis.png, which no data set contains.
+    """
     if not any((out / name / file).exists() for file in ("fov.json", "distance_vis.png")):
         return []
     files = {*_IMAGE, *_PANORAMA, *_VIDEO, *_MAPS, *_PANORAMA_MAPS, "pointcloud.ply", "mesh.glb"}
@@ -81,13 +87,16 @@ def _unrecorded(out: Path, name: str) -> list[str]:
 
 
 def labels_item(args: Namespace, name: str, job: str, image: Path | None = None) -> Item:
-    """An image's files in --labels, and those that `convert` would take for them."""
+    """Returns the `Item` for an image's files in --labels.
+
+    It includes same-named files in other formats, which `convert` could read instead.
+    """
     files = [f"color/{name}.jpg", f"depth/{name}.npy", f"intrinsics/{name}.txt"]
     others = [f"color/{name}.{kind}" for kind in ("png", "jpeg")]
     others += [f"depth/{name}.{kind}" for kind in ("png", "npz", "exr", "pfm", "tif", "tiff")]
 
     def unrecorded() -> list[str]:
-        """Labels look like any data set, but have the depth of the result in --out, up to scale."""
+        """Recognizes unrecorded labels: their depth equals the result in --out, up to scale."""
         labels = np.load(args.labels / files[1])
         result = read_depth(args.out / name / "depth.png")
         if not _unrecorded(args.out, name) or labels.shape != result.shape:
@@ -102,7 +111,7 @@ def labels_item(args: Namespace, name: str, job: str, image: Path | None = None)
 def write_geometry(
     folder: Path, image: np.ndarray, out: dict, keep: np.ndarray, args: Namespace, unit: str
 ) -> str:
-    """Write the files of an image; returns a line about it. keep: (H, W), pixels of the cloud."""
+    """Writes an image's results and returns a log line. keep: (H, W) mask for the point cloud."""
     depth, normal, mask, K = (out[name] for name in ("depth", "normal", "mask", "intrinsics"))
     known = np.where(mask, depth, np.nan)
     write_instance(folder, image, known, K, _PNG_LEVEL)
@@ -125,13 +134,13 @@ def write_geometry(
     text += _beyond_png(known, "depth", args.maps)
     if args.ply:
         text += f", {(mask & ~keep).mean():.0%} removed at depth edges (--threshold)"
-    if getattr(args, "glb", False):  # programs of earlier versions pass no such option
+    if getattr(args, "glb", False):  # scripts from earlier versions have no --glb option
         text += _about_mesh(write_image_mesh(folder / "mesh.glb", image, out, args.threshold))
     return text
 
 
 def write_panorama(folder: Path, image: np.ndarray, out: dict, args: Namespace) -> str:
-    """Write the files of a panorama, distances along the rays; returns a line about it."""
+    """Writes a panorama's results, with ray distances instead of depth. Returns a log line."""
     distance, mask = out["distance"], out["mask"]
     known = np.where(mask, distance, np.nan)
     write_image(folder / "image.jpg", image)
@@ -177,7 +186,7 @@ def _limits(depth: np.ndarray) -> tuple[float, float]:
 def _overview(
     image: np.ndarray, depth: np.ndarray, normal: np.ndarray, limits: tuple[float, float], unit: str
 ) -> np.ndarray:
-    """The same of the two previews. limits: of their disparity."""
+    """Like `overview`, from colourized depth and normals. limits: the depth's disparity range."""
     low, high = limits
     values = []
     for value in np.linspace(high, low, 5):

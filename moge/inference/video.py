@@ -1,4 +1,4 @@
-"""The depth of every frame of a video, for `infer.py VIDEO`. Memory does not grow with its length.
+"""Per-frame depth for `infer.py VIDEO`. Memory use does not grow with the length of the video.
 
 The field of view and the colour range are estimated from a few frames and then kept for all. Each
 frame keeps the scale that the network gives it: aligning consecutive frames did not help reliably
@@ -24,8 +24,8 @@ from ..draw import disparity_limits
 
 Infer = Callable[..., dict[str, np.ndarray]]
 
-_SAMPLES = 8  # frames from which the field of view and the colour range are estimated, at most
-_SEEK_FROM = 1000  # frames; in a shorter video, 8 seeks may decode more than one pass does
+_SAMPLES = 8  # maximum number of frames used to estimate the field of view and the colour range
+_SEEK_FROM = 1000  # frames; in shorter videos, 8 seeks may decode more than one full pass
 
 
 def write_video(
@@ -40,14 +40,18 @@ def write_video(
     depth_folder: Path | None = None,
     failed: list[int] | None = None,
 ) -> str:
-    """Write depth_vis.mp4, fov.json, times.npy and, with `maps`, depth/NNNNNN.npy; returns a line
-    about it.
+    """Writes depth_vis.mp4, fov.json, times.npy and, with `maps`, depth/NNNNNN.npy.
 
-    infer(image, fov_x=...) is `MoGe.infer`. shrink: gives a frame the size of the results. fov_x:
-    in degrees, if known. resume: the depth files in the folder are of this job, and are used.
-    on_saved: is called with each depth file. depth_folder: for these files, instead of depth/.
-    failed: gets the frames for which `infer` raises NotFinite; they are black and have no depth
-    file. Without it, such a frame ends the call.
+    infer: `MoGe.infer`, called as infer(image, fov_x=...).
+    shrink: resizes a frame to the output size.
+    fov_x: in degrees, if known.
+    resume: reuse the existing depth files, which must come from the same job.
+    on_saved: called with the path of each depth file.
+    depth_folder: where to write the depth files, instead of depth/.
+    failed: collects the indices of frames for which `infer` raises NotFinite. These frames are
+        black and have no depth file. If `failed` is None, the error propagates.
+
+    Returns a log line.
     """
     video = VideoReader(path, square_pixels=True)
     count = video.count()
@@ -111,7 +115,7 @@ def write_video(
 
 
 def _finite(samples: list[np.ndarray], infer: Infer, fov_x: float | None = None) -> Iterator[dict]:
-    """The results of the frames on which the network does not fail. NotFinite if there is none."""
+    """Yields the output for each frame, skipping non-finite ones. Raises NotFinite if all are."""
     count = 0
     for frame in samples:
         with suppress(NotFinite):
@@ -133,7 +137,7 @@ def _file_of(folder: Path, frame: Frame) -> Path:
 
 
 def _stored_depth(path: Path, shape: tuple[int, int]) -> np.ndarray | None:
-    """A frame's depth from an interrupted call; None if it is missing or was not completed."""
+    """Loads a frame's depth saved by an interrupted call. Returns None if missing or incomplete."""
     try:
         depth = np.load(path)
     except (OSError, ValueError, EOFError):
@@ -150,4 +154,4 @@ def _sample_frames(video: VideoReader, count: int) -> list[np.ndarray]:
         if len(images) == len(numbers):
             return images
     images = [frame.image for frame in video.frames(set(numbers))]
-    return images or [next(video.frames()).image]  # it is damaged near its start
+    return images or [next(video.frames()).image]  # no images: the video is damaged near its start

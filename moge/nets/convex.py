@@ -1,22 +1,22 @@
-"""Which points can be the anchor of the best alignment where no error is cut off (alignment.py).
+"""Prunes the candidate anchors of an alignment without truncation (see alignment.py).
 
-Then the cost of an anchor is convex in the scale; and at one scale the costs of all anchors follow
-from one sort of what the scale leaves of each axis. So each scale that is tried gives every anchor
-a cost and a slope, and two slopes of different sign give it a lower bound.
+Without truncation, an anchor's cost is convex in the scale. At a fixed scale, the costs of all
+anchors follow from one sort of the residuals per axis. So each trial scale gives every anchor a
+cost and a slope, and two slopes of opposite sign give a lower bound on that anchor's cost.
 """
 
 import torch
 from torch import Tensor
 
-TRIES = 40  # scales, at most
-EXACT = 1e-9  # differences in cost, relative, that do not matter
-ROUNDING = 1e-12  # of the cost of a scale of zero
+TRIES = 40  # maximum number of trial scales
+EXACT = 1e-9  # relative cost differences below this are ignored
+ROUNDING = 1e-12  # rounding tolerance, as a fraction of the cost at scale 0
 
 
 def possible_anchors(
     points: Tensor, target: Tensor, weight: Tensor, shifted: int, scale: Tensor, reach: Tensor
 ) -> Tensor:
-    """The anchors (M, n) that can cost the least: one of each problem, or a few.
+    """Returns a mask (M, n) of the anchors that may have the lowest cost: one or a few per problem.
 
     points, target: (M, C, n); weight: (M, n). The best scale is within `reach` of `scale`, (M,).
     """
@@ -24,7 +24,7 @@ def possible_anchors(
     scale = scale.double()
     usable = weight > 0
     rounding = ROUNDING * (weight[:, None] * target.abs()).sum((1, 2))[:, None]
-    # Of each anchor the nearest scales on either side of its best one: (scale, cost, slope)
+    # Per anchor, (scale, cost, slope) of the closest trials to the left and right of its optimum
     left = torch.full((3, *weight.shape), -torch.inf, dtype=weight.dtype, device=weight.device)
     right = torch.full_like(left, torch.inf)
     least = torch.full_like(rounding, torch.inf)
@@ -56,7 +56,10 @@ def possible_anchors(
 
 
 def crossing(left: Tensor, right: Tensor) -> tuple[Tensor, Tensor]:
-    """Where tangents (3, ...) of a convex cost meet, and how high: a lower bound, or else -inf."""
+    """Intersects two tangents of a convex cost, each (3, ...) with scale, cost and slope.
+
+    Returns the scale at the intersection and a lower bound on the cost (-inf if there is none).
+    """
     (a, cost_a, slope_a), (b, cost_b, slope_b) = left, right
     place = (cost_b - cost_a + slope_a * a - slope_b * b) / (slope_a - slope_b)
     bound = cost_a + slope_a * (place - a)
@@ -66,7 +69,7 @@ def crossing(left: Tensor, right: Tensor) -> tuple[Tensor, Tensor]:
 def costs_at(
     points: Tensor, target: Tensor, weight: Tensor, shifted: int, scale: Tensor
 ) -> tuple[Tensor, Tensor]:
-    """The cost (M, n) of each anchor at a scale (M,), and its slope over the scale."""
+    """Returns each anchor's cost (M, n) at `scale` (M,), and its derivative w.r.t. the scale."""
     rest = target - scale[:, None, None] * points  # (M, C, n)
     weight = weight[:, None]
     fixed = weight * rest[:, :-shifted]
@@ -84,6 +87,6 @@ def costs_at(
 
 
 def below_less_above(values: Tensor) -> Tensor:
-    """The sum of the values up to each place, less that of those after it."""
+    """For each index i of the last axis, returns sum(values[: i + 1]) - sum(values[i + 1 :])."""
     below = values.cumsum(-1)
     return 2 * below - below[..., -1:]

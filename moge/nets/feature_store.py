@@ -1,4 +1,4 @@
-"""What a frozen encoder has found in images that come again.
+"""Cache of frozen-encoder features, for images that are seen repeatedly.
 
 The file stands byte-identical in `moge/` and `pi3/`, see tests/project/test_copies.py.
 """
@@ -9,13 +9,15 @@ from collections.abc import Callable
 import torch
 from torch import Tensor
 
-Layers = tuple[tuple[Tensor, Tensor], ...]  # of each layer that is read: patches, class token
+Layers = tuple[tuple[Tensor, Tensor], ...]  # (patch tokens, class token) for each layer in use
 LIMIT = 4 * 2**30  # bytes
 
 
 class FeatureStore:
-    """Layers of images by their content, on the CPU in 16 bits. Those beyond `limit` bytes are
-    computed each time: a store that forgot old images would soon have none of the next ones.
+    """Caches each image's features on the CPU in float16, keyed by a hash of its pixels.
+
+    Once the cache holds `limit` bytes, new images are recomputed every time. Nothing is evicted,
+    because old images would then be dropped before they are needed again.
     """
 
     def __init__(self, limit: int = LIMIT) -> None:
@@ -25,7 +27,7 @@ class FeatureStore:
 
     @torch.no_grad()
     def find(self, images: Tensor, compute: Callable[[Tensor], Layers]) -> Layers:
-        """compute(images), but only of those images (B, 3, H, W) that are new."""
+        """Returns the features of `images` (B, 3, H, W). Calls `compute` only on uncached ones."""
         keys = [hashlib.blake2b(image.tobytes()).digest() for image in images.float().cpu().numpy()]
         known = {key: self.layers[key] for key in keys if key in self.layers}
         new = [i for i, key in enumerate(keys) if key not in known]

@@ -1,8 +1,8 @@
-"""A group norm for few and large maps, which uses the whole GPU.
+"""A GroupNorm that uses the whole GPU on small batches of large feature maps.
 
-PyTorch's CUDA kernel computes the moments in one block for each image and group: with one group and
-two images, on 2 of an H100's 132 multiprocessors. `var_mean` uses all of them. That shortens a step
-of MoGe-1 from an estimated 3.2 to 2.0 seconds.
+PyTorch's CUDA kernel computes mean and variance in one thread block per image and group. With one
+group and two images, that uses 2 of an H100's 132 multiprocessors; `var_mean` uses all of them.
+This shortens a training step of MoGe-1 from an estimated 3.2 to 2.0 seconds.
 """
 
 from typing import Any, cast
@@ -13,12 +13,16 @@ from torch import Tensor, nn
 
 
 class GroupNorm(nn.GroupNorm):
-    """For maps (B, C, h, w). A CPU, a compiler and 16-bit weights get PyTorch's own operator."""
+    """GroupNorm for feature maps (B, C, h, w).
+
+    Falls back to PyTorch's operator on a CPU, when compiling or tracing, and with 16-bit weights.
+    """
 
     def forward(self, input: Tensor) -> Tensor:
         if not torch.jit.is_scripting():  # noqa: SIM102 (TorchScript skips only this form)
             if self._takes_own_moments(input):
-                return self._normalize(input.float().contiguous())  # as autocast and the kernel do
+                # Use float32 like autocast, and a contiguous layout like PyTorch's kernel
+                return self._normalize(input.float().contiguous())
         return F.group_norm(input, self.num_groups, self.weight, self.bias, self.eps)
 
     def _takes_own_moments(self, x: Tensor) -> bool:
@@ -36,8 +40,10 @@ class GroupNorm(nn.GroupNorm):
 
 
 class _Normalize(torch.autograd.Function):
-    """The norm of x, given its mean and 1 / standard deviation, both (B, groups). The backward pass
-    is that of PyTorch's norm, which includes the gradient through the moments.
+    """Normalizes x with a precomputed mean and 1 / standard deviation, both (B, groups).
+
+    The backward pass is that of PyTorch's GroupNorm, so it includes the gradient through the mean
+    and variance.
     """
 
     generate_vmap_rule = True
@@ -75,7 +81,7 @@ class _Normalize(torch.autograd.Function):
         if torch.is_grad_enabled():  # for a second derivative, which the kernel below lacks
             plain = lambda x, weight, bias: F.group_norm(x, groups, weight, bias, ctx.eps)
             return *torch.func.vjp(plain, x, weight, bias)[1](grad), None, None, None
-        # The kernel has one block for each image and channel, so each row counts as a channel.
+        # The kernel runs one thread block per image and channel, so treat each row as a channel.
         rows = grad.contiguous().flatten(1, 2), x.flatten(1, 2)
         row_weight = weight[:, None].expand(channels, height).flatten().contiguous()
         sizes = batch, channels * height, width, groups

@@ -1,11 +1,11 @@
-"""Published weights of DINOv2, as Hugging Face has them, for nets/dinov2.py."""
+"""Converts published DINOv2 weights from the Hugging Face format to that of nets/dinov2.py."""
 
 import torch
 from torch import Tensor
 
 from .dinov2 import SIZES
 
-# Parts of names in the files of `transformers`, and ours
+# Substrings of parameter names: `transformers` -> ours
 RENAMED = {
     "embeddings.patch_embeddings.projection.": "patch_embed.proj.",
     "embeddings.position_embeddings": "pos_embed",
@@ -22,7 +22,10 @@ RENAMED = {
 
 
 def from_transformers(weights: dict[str, Tensor]) -> dict[str, Tensor]:
-    """Weights by our names, with one matrix for query, key and value. Official names stay."""
+    """Renames `transformers` weights to our names, and fuses query, key and value into qkv.
+
+    Weights that have the official DINOv2 names are returned unchanged.
+    """
     renamed = {}
     for name, value in weights.items():
         for theirs, ours in RENAMED.items():
@@ -35,7 +38,7 @@ def from_transformers(weights: dict[str, Tensor]) -> dict[str, Tensor]:
 
 
 def dinov2_name(weights: dict[str, Tensor]) -> str | None:
-    """The published encoder that is as wide as these weights, such as dinov2_vits14, if any."""
+    """Returns the published encoder with the width of `weights`, such as dinov2_vits14, or None."""
     registers = "_reg" if "register_tokens" in weights else ""
     for size, arguments in SIZES.items():
         if arguments["embed_dim"] == len(weights.get("norm.weight", ())):

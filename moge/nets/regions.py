@@ -1,8 +1,8 @@
 """Marks the parts of the losses that can be compiled. See moge/training/compiling.py.
 
-A loss cannot be compiled whole: its alignment waits for the device, and its random draws must be
-those of an eager run. A region is a function that does neither. It runs as it is written, except
-inside `with running(...)`.
+A loss cannot be compiled as a whole: its alignment synchronizes with the device, and its random
+numbers must match those of an eager run. A region is a function that neither synchronizes nor draws
+random numbers. It runs eagerly, except inside `with running(...)`.
 """
 
 import operator
@@ -20,16 +20,16 @@ _runner: ContextVar[Callable[..., Any] | None] = ContextVar("runner", default=No
 
 
 def region(function: Callable[_Arguments, _Result]) -> Callable[_Arguments, _Result]:
-    """Decorator for a function of tensors that changes none of its arguments."""
+    """Decorator that marks a tensor function as a region. It must not modify its arguments."""
 
     def wrapper(*args: _Arguments.args, **kwargs: _Arguments.kwargs) -> _Result:
         runner = None if torch.compiler.is_compiling() else _runner.get()
         if runner is None:
             return function(*args, **kwargs)
-        with running(None):  # a region inside another is part of it
+        with running(None):  # a nested region runs as part of the outer one
             return runner(function, *args, **kwargs)
 
-    # torch.compile limits the graphs of a code object, so each region needs its own
+    # torch.compile limits the number of graphs per code object, so give each region its own copy
     wrapper.__code__ = wrapper.__code__.replace(co_name=function.__name__)
     update_wrapper(wrapper, function)
     vars(wrapper)["__prepare_scriptable__"] = lambda: function  # what torch.jit.script compiles
@@ -47,8 +47,9 @@ def running(runner: Callable[..., Any] | None) -> Iterator[None]:
 
 
 def specialize(number: int) -> None:
-    """Make a size a constant of the compiled graph, where it would be a variable. An axis of
-    length 1 can then be broadcast, and a sum over x, y, z needs no kernel of its own.
+    """Makes the size `number` a constant in the compiled graph instead of a dynamic size.
+
+    An axis of length 1 can then be broadcast, and a sum over x, y, z needs no separate kernel.
     """
     if not torch.jit.is_scripting():  # noqa: SIM102 (TorchScript skips only this form)
         if torch.compiler.is_compiling():

@@ -11,15 +11,17 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 PREFIX = "timm/"
-PATCH = 14  # pixels for a token in the images that are given
+PATCH = 14  # side length of one token in the input images, in pixels
 IMAGENET_MEAN = (0.485, 0.456, 0.406)
 IMAGENET_STD = (0.229, 0.224, 0.225)
 
 
 class TimmViT(nn.Module):
-    """The encoder `timm/NAME`, with random weights. Like `DINOv2` it takes ImageNet-normalised
-    images (B, 3, H, W) and gives a token for each 14 x 14 pixels: it resizes them to its own patch
-    size, and normalises them as it was trained. The other arguments are those of `DINOv2`.
+    """The encoder `timm/NAME`, randomly initialized, with the interface of `DINOv2`.
+
+    Takes ImageNet-normalized images (B, 3, H, W) and returns one token per 14 x 14 pixels. The
+    images are resized to the timm model's patch size and renormalized with its training statistics.
+    The arguments other than `name` are those of `DINOv2`.
     """
 
     given_mean: Tensor
@@ -32,7 +34,7 @@ class TimmViT(nn.Module):
     ) -> None:
         super().__init__()
         self.vit = create(name)
-        self.vit.prune_intermediate_layers(1)  # the classifier and its pooling
+        self.vit.prune_intermediate_layers(1)  # removes the classifier and its pooling
         self.vit.set_grad_checkpointing(checkpointing)
         self.embed_dim: int = self.vit.embed_dim
         if trained_blocks is not None:
@@ -54,7 +56,7 @@ class TimmViT(nn.Module):
         reshape: bool = False,
         return_class_token: bool = False,
     ) -> tuple:
-        """As of `DINOv2`. Where there is no class token, the mean of the patches stands for it."""
+        """Same as in `DINOv2`. A model without a class token uses the mean patch token instead."""
         rows, columns = self.vit.patch_embed.patch_size
         size = (x.shape[-2] // PATCH * rows, x.shape[-1] // PATCH * columns)
         if size != x.shape[-2:]:
@@ -79,22 +81,25 @@ class TimmViT(nn.Module):
         return tuple(results)
 
     def forward_features(self, x: Tensor) -> dict[str, Tensor]:
-        """Class token (B, D) and patches (B, h * w, D) of the last block, by `DINOv2`'s names."""
+        """Returns the last block's class token (B, D) and patch tokens (B, h * w, D).
+
+        The keys are the same as in `DINOv2`.
+        """
         ((patches, token),) = self.get_intermediate_layers(x, return_class_token=True)
         return {"x_norm_clstoken": token, "x_norm_patchtokens": patches}
 
 
 def create(name: str) -> Any:
-    """timm's network of a name, for images of any size. ValueError where there is none."""
+    """Creates the timm model `name` for images of any size. Raises ValueError if that fails."""
     try:
-        import timm  # optional, and takes a second
+        import timm  # optional, and takes a second to import
     except ImportError:
         raise ValueError(f"the encoder {name} needs the package timm: pip install timm") from None
     try:
         vit = timm.create_model(name.removeprefix(PREFIX), dynamic_img_size=True)
     except RuntimeError as error:
         raise ValueError(f"{name}: {error}: `timm.list_models()` lists the valid names") from None
-    except TypeError:  # it has no such argument
+    except TypeError:  # this model has no argument dynamic_img_size
         vit = None
     if not hasattr(vit, "cls_token"):
         kind = "a plain vision transformer for images of any size"

@@ -1,4 +1,4 @@
-"""The lists of a converted set: .index.txt, and its split into .train.txt and .val.txt."""
+"""The index files of a converted data set: .index.txt, split into .train.txt and .val.txt."""
 
 from collections import defaultdict
 from collections.abc import Iterable
@@ -14,7 +14,7 @@ from common.sets.sources import Source, Sources, read_entries
 from ..readers import names_in
 
 _INDEX, _TRAIN, _VAL = ".index.txt", ".train.txt", ".val.txt"
-Lists = dict[str, list[str]]  # by the file's name
+Lists = dict[str, list[str]]  # {index file name: instance names}
 
 
 def read_lists(out: Path) -> Lists:
@@ -27,7 +27,7 @@ def write_lines(path: Path, lines: Iterable[str]) -> None:
 
 
 def sides_in(out: Path, lists: Lists | None = None) -> dict[str, str]:
-    """{sequence: side} of a converted set."""
+    """Returns {sequence: TRAIN, VAL or BOTH} for the converted data set in `out`."""
     lists = lists or read_lists(out)
     trained, held = (set(map(_sequence_of, lists[name])) for name in (_TRAIN, _VAL))
     sides = dict.fromkeys(sorted(trained), TRAIN)
@@ -36,19 +36,21 @@ def sides_in(out: Path, lists: Lists | None = None) -> dict[str, str]:
 
 
 def open_sources(outputs: Outputs, root: Path, given: list[Source]) -> Sources:
-    """`Sources`, each with the frames in the set that an earlier command has `listed`."""
+    """Returns `Sources`, with each `entry.listed` set to the existing frames indexed earlier."""
     sources = Sources(outputs, root, given, sides_in(outputs.folder))
     for entry in (source.entry for source in given):
         there = set(storage.list_folders(outputs.folder / entry.name))
-        if entry.listed is None:  # new, or of version 0.13 or earlier
+        if entry.listed is None:  # a new source, or one recorded by version 0.13 or earlier
             entry.listed = [*there] if entry.name in sources.stored or entry.val is not None else []
         entry.listed = sorted(there.intersection(entry.listed))
     return sources
 
 
 def split_sources(sources: Sources, names: list[str], sequences: list[str], val: int) -> None:
-    """List the instances of a conversion. Known ones keep their side, unless `val` has changed.
-    sequences: all of the source, in order, including those that could not be converted.
+    """Writes the converted instances `names` to the index files and assigns their split.
+
+    Instances that are already listed keep their split, unless `val` has changed.
+    sequences: all sequences of the source, in order, including those that failed to convert.
     """
     out = sources.outputs.folder
     before = read_lists(out)
@@ -56,7 +58,7 @@ def split_sources(sources: Sources, names: list[str], sequences: list[str], val:
     listed = {f"{it.name}/{frame}" for it in sources.all for frame in it.entry.listed or ()}
     if not all((out / file).exists() for file in before):
         listed = set()
-    removed = listed.difference(before[_TRAIN], before[_VAL])  # by the user
+    removed = listed.difference(before[_TRAIN], before[_VAL])  # lines that the user deleted
     held = _held_out(sources, names, val, before) if val else _held_by_user(out, names, before)
     held -= removed
     unlisted = {_INDEX: listed.difference(before[_INDEX]), _TRAIN: removed}
@@ -82,8 +84,9 @@ def split_sources(sources: Sources, names: list[str], sequences: list[str], val:
 
 
 def _with_kept(out: Path, names: list[str], sequences: list[str], listed: list[str]) -> list[str]:
-    """All instances of a source, in the order of its sequences: the new ones, and the earlier ones
-    of each sequence that could not be converted again. A split must count both.
+    """Returns `names` plus the earlier instances of sequences that failed to convert this time.
+
+    The train/val split must count both. The result is in the order of `sequences`.
     """
     place = {sequence: number for number, sequence in enumerate(sequences)}
     failed = place.keys() - set(map(_sequence_of, names))
@@ -93,7 +96,7 @@ def _with_kept(out: Path, names: list[str], sequences: list[str], listed: list[s
 
 
 def _held_out(sources: Sources, names: list[str], val: int, before: Lists) -> set[str]:
-    """The instances to hold out with --val. New frames go with their sequence."""
+    """Returns the instances to hold out with --val. New frames get their sequence's split."""
     trained, held = set(before[_TRAIN]), set(before[_VAL])
     known = [name for name in names if name in trained or name in held]
 
@@ -103,11 +106,12 @@ def _held_out(sources: Sources, names: list[str], val: int, before: Lists) -> se
     is_first = not any(source.side and source.entry.listed for source in sources.all)
     chosen = held.intersection(names)
     foreign = sources.foreign()
-    whole = {it for it in names if sources.stored.get(_sequence_of(it)) == VAL}  # before any edit
+    # Instances of fully held-out sequences, ignoring later edits to the index files
+    whole = {it for it in names if sources.stored.get(_sequence_of(it)) == VAL}
     size = sum(_sequence_of(name) not in foreign for name in held | whole)
     if is_first or is_other_val(val, sources.earlier_vals(), chosen, size, by_rule):
         return by_rule(names)
-    for source in sources.all:  # frames that were renamed within it
+    for source in sources.all:  # recognize renamed held-out frames by their image ID
         images = set(source.entry.held)
         chosen.update(
             f"{source.name}/{it}" for it in source.images if source.image_id(it) in images
@@ -118,7 +122,10 @@ def _held_out(sources: Sources, names: list[str], val: int, before: Lists) -> se
 
 
 def _held_by_user(out: Path, names: list[str], before: Lists) -> set[str]:
-    """The instances that stay held out without --val. New frames go with their sequence."""
+    """Returns the instances that stay held out without --val: those the user put in .val.txt.
+
+    New frames get their sequence's split.
+    """
     listed = set(map(_sequence_of, before[_VAL])) & set(map(_sequence_of, names))
     listed = {it for it in listed if _splits(out).progress(Item(it, job="--val")) != "done"}
     chosen = {name for name in names if _sequence_of(name) in listed} - set(before[_TRAIN])
@@ -130,8 +137,10 @@ def _held_by_user(out: Path, names: list[str], before: Lists) -> set[str]:
 def _write_lists(
     out: Path, names: list[str], held: set[str], before: Lists, by_option: bool, unlisted: dict
 ) -> Lists:
-    """List instances after those of other sequences, in place of their own earlier lines.
-    unlisted: {file: the instances to leave out of it}.
+    """Rewrites the index files with `names` and returns the new lists.
+
+    Earlier lines for `names` are dropped, and `names` go after the lines of other sequences.
+    unlisted: {index file: instances to leave out of it}.
     """
     sequences = set(map(_sequence_of, names))
     written = set(names)
@@ -147,7 +156,8 @@ def _write_lists(
     for file, lines in new.items():
         lines = [it for it in lines if it not in unlisted.get(file, ())]
         lines = [*filter(stays, before[file]), *lines]
-        after[file] = before[file] if set(lines) == set(before[file]) else lines  # in its order
+        # Keep the existing order if the file has the same instances as before
+        after[file] = before[file] if set(lines) == set(before[file]) else lines
         write_lines(out / file, after[file])
     for sequence in sequences:
         _splits(out).remove(Item(sequence))
@@ -160,7 +170,7 @@ def _write_lists(
 
 
 def _splits(out: Path) -> Outputs:
-    """The record of the sequences that --val has held out, as opposed to the user."""
+    """Returns the record of the sequences that were held out by --val rather than by the user."""
     return Outputs(out, "convert --val")
 
 
@@ -169,7 +179,7 @@ def _sequence_of(name: str) -> str:
 
 
 def renew_split(root: Path, names: list[str], before: Lists) -> None:
-    """After `index` has found these instances: put the new ones into the split, if there is one."""
+    """Updates .train.txt and .val.txt, if a split exists, with the `names` found by `index`."""
     if not (root / _TRAIN).exists():
         return
     known = {name for lines in before.values() for name in lines}
@@ -178,7 +188,7 @@ def renew_split(root: Path, names: list[str], before: Lists) -> None:
     found = set(names)
     for file in (_TRAIN, _VAL):
         added = [it for it in new if (sides.get(_sequence_of(it)) == VAL) == (file == _VAL)]
-        # A held-out instance that is away must not come back as a new one
+        # Keep missing validation instances listed, or they would count as new when restored
         kept = [it for it in before[file] if file == _VAL or it in found or (root / it).exists()]
         if added or kept != before[file]:
             write_lines(root / file, kept + added)
@@ -197,7 +207,7 @@ def _warn_of_unused(root: Path, names: set[str]) -> None:
 
 
 def update_index(out: Path, names: list[str], val: int) -> None:
-    """List these instances and split them anew. Without `val`, the user's own choice stays."""
+    """Indexes `names` and redoes their split. Without `val`, keeps the user's manual split."""
     before = read_lists(out)
     held = set(split(names, val)[1]) if val else _held_by_user(out, names, before)
     if not val and (freed := sorted(set(before[_VAL]).intersection(names) - held)):

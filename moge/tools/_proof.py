@@ -1,4 +1,4 @@
-"""What `data.py convert` records of an instance, and how it reads one back."""
+"""Metadata that `data.py convert` stores with an instance, and its read-back check."""
 
 from pathlib import Path
 
@@ -11,8 +11,10 @@ from ._sequences import FILES
 
 
 def confirmed(K: np.ndarray, has_unit: bool = False, has_size: bool = False) -> dict[str, list]:
-    """The entry of meta.json for what is unusual and yet right, if anything is. K: normalised.
-    has_unit: the user has confirmed an unusual unit. has_size: the user passed --camera_size.
+    """Returns the "confirmed" entry of meta.json, which marks unusual values as correct, or {}.
+
+    K: normalized intrinsics. has_unit: the user has confirmed an unusual depth unit.
+    has_size: the user passed --camera_size.
     """
     is_tile = has_size and np.abs(K[:2, 2] - 0.5).max() > 0.04
     found = {"unit": has_unit, "intrinsics": is_tile or K.max() > LONGEST_FOCAL}
@@ -23,7 +25,10 @@ def confirmed(K: np.ndarray, has_unit: bool = False, has_size: bool = False) -> 
 def prove(
     proof: Proof, source: object, folder: Path, depth: np.ndarray, K: np.ndarray, is_first: bool
 ) -> None:
-    """Call after writing an instance with this depth (H, W) and these normalised intrinsics."""
+    """Checks a just-written instance against `depth` (H, W) and the normalized intrinsics `K`.
+
+    `proof` decides whether this instance is read back, and counts its labelled pixels.
+    """
 
     def read() -> None:
         instance = read_instance(folder)

@@ -1,4 +1,4 @@
-"""Which files of its output folder `data.py convert` replaces: the instances of each sequence."""
+"""Tracks the instances of each sequence in the output folder, which `data.py convert` replaces."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -8,15 +8,16 @@ from common.files.outputs import Item
 from common.sets.sources import Source, Sources
 
 FILES = ("image.jpg", "depth.png", "meta.json")
-# Gets the sources, their instances and all their sequences, before a conversion counts as finished
+# Callback(sources, instance names, all sequence names), run before a conversion is marked finished
 Listing = Callable[[Sources, list[str], list[str]], None]
 
 
 def sequence_item(
     out: Path, sequence: str, frames: list[str], source: Path, is_own: Callable[[Path], bool]
 ) -> Item:
-    """The instances out/SEQUENCE/FRAME. is_own: whether an instance without a record was converted
-    from this source.
+    """Returns the `Item` for the instances out/SEQUENCE/FRAME.
+
+    is_own: returns whether an unrecorded instance folder was converted from `source`.
     """
 
     def unrecorded() -> list[str]:
@@ -28,7 +29,10 @@ def sequence_item(
 
 
 def results_of(sources: Sources, failed: dict[Source, str]) -> tuple[list[str], list[str]]:
-    """The instances and the faults of all sources. failed: see `Sources.convert`."""
+    """Returns the instance names and error messages of all sources.
+
+    failed: {source: error message}, as returned by `Sources.convert`.
+    """
     notes = [source.entry.notes for source in sources.all if source not in failed]
     faults = [fault for it in notes for fault in it["faults"]]
     return [name for it in notes for name in it["names"]], [*failed.values(), *faults]

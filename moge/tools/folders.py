@@ -1,4 +1,4 @@
-"""RGB-D frames in plain folders to the MoGe format, for `data.py convert`."""
+"""Converts RGB-D frames in plain folders to the MoGe format, for `data.py convert`."""
 
 import math
 from contextlib import AbstractContextManager, ExitStack, suppress
@@ -58,9 +58,11 @@ def convert_folders(
     then: Listing | None = None,
     **options: Any,
 ) -> list[str]:
-    """Write the frames of a folder, or of each folder in it, as out/FOLDER/NAME. Returns their
-    names. problems: gets a line for each frame or folder left out. sequences: gets each FOLDER that
-    is this source's, also if it fails now. options: see `convert_folder`.
+    """Converts the frames of `source` or its subfolders to out/FOLDER/NAME. Returns their names.
+
+    problems: receives a message for each skipped frame or folder.
+    sequences: receives every FOLDER that belongs to this source, even if it fails this time.
+    options: see `convert_folder`.
     """
     faults: list[str] = []
     every = {}
@@ -133,7 +135,7 @@ def _item(folder: Path, frames: list[tuple[str, Path, Path]], out: Path, sequenc
 
 
 def _was_converted(folder: Path, out: Path) -> bool:
-    """Whether `out` has instances of this folder, and not of another of the same name."""
+    """Whether `out` has instances from `folder` itself, not from another folder of that name."""
     with suppress(OSError, ValueError):
         return bool(list(_item(folder, [], out, folder.resolve().name).unrecorded()))
     return False
@@ -144,11 +146,11 @@ def _source_of(folder: Path) -> str:
 
 
 def find_frames(folder: Path) -> list[tuple[str, Path, Path]]:
-    """(name, image, depth) of a folder's frames. Counts images without depth."""
+    """Returns (name, image, depth) for each frame. Prints how many images have no depth map."""
     pairs = list_pairs(folder)
     frames = [(image.stem.removesuffix(".rgb"), image, depth) for image, depth in pairs if depth]
     if not frames and part_of(folder, DEPTH) is None and not (folder / "color").is_dir():
-        return []  # images of another kind of project
+        return []  # not an RGB-D folder: the images belong to another kind of project
     missing = [image.name for image, depth in pairs if not depth]
     if missing and not frames:
         names = "give each image and its depth map the same name or number"
@@ -175,10 +177,12 @@ def convert_folder(
     proof: Proof | None = None,
     sequence: str | None = None,
 ) -> list[str]:
-    """Write a folder's frames, with the options of the command line. Returns their names.
-    writing: entered before the first file is written, when a frame has passed all checks. It may
-    yield a folder to use instead of `out`, or a `Journal`. proof: that of the whole conversion.
-    sequence: the folder's name in `out`, if not its own.
+    """Converts one folder's frames with the command-line options. Returns the instance names.
+
+    writing: a context that is entered before the first write, once a frame has passed all checks.
+        It may yield a folder to use instead of `out`, or a `Journal`.
+    proof: the `Proof` shared by the whole conversion.
+    sequence: the name of the output folder in `out`; by default the name of `folder`.
     """
     source = _source_of(folder)
     sequence = sequence or folder.resolve().name
@@ -239,7 +243,7 @@ def convert_folder(
                         journal.add(name, [target / it for it in FILES], [float(low), float(high)])
                     names.append(f"{sequence}/{name}")
                     nearest, farthest = min(nearest, low), max(farthest, high)
-        if has_begun and not farthest:  # inside the block, so that earlier results stay
+        if has_begun and not farthest:  # raise inside the block, so that earlier results are kept
             unknown = proof.reasons() or "0, negative values and NaN mean unknown"
             raise ValueError(f"{folder}: no depth remains ({unknown})" if names else faults[0])
     if names:
@@ -250,12 +254,15 @@ def convert_folder(
 
 
 def _default_scale(stored: np.ndarray) -> float:
-    """Whole numbers are millimetres and floats metres. pi3's convert writes both to one folder."""
+    """Returns the default depth units per metre: 1000 for integers and 1 for floats.
+
+    pi3's `convert` writes both types into the same folder.
+    """
     return 1000.0 if stored.dtype.kind in "ui" else 1.0
 
 
 def _in_metres(stored: np.ndarray, scale: float, border: int, max_depth: float) -> np.ndarray:
-    """Depth (H, W) float32, NaN where it is unknown or left out."""
+    """Returns depth in metres, (H, W) float32, with NaN where it is unknown or filtered out."""
     known = is_known(stored)
     metres = (np.where(known, stored, 0) / scale).astype(np.float32)
     inner = np.zeros_like(known)
@@ -272,15 +279,16 @@ def _in_metres(stored: np.ndarray, scale: float, border: int, max_depth: float) 
 
 
 def check_centre(folder: Path, K: np.ndarray, shape: tuple[int, ...], has_size: bool) -> None:
-    """ValueError where K seems to be for images of another size. has_size: the camera's file
-    states a size, so that it is only a warning.
+    """Raises ValueError if the principal point suggests that `K` is for another image size.
+
+    has_size: the camera file states an image size. In that case this only warns.
     """
     height, width = shape[:2]
     x, y = normalised(K, shape)[:2, 2]
     tile = f"if they are tiles or crops, confirm the intrinsics with --camera_size {width} {height}"
     factor = None if has_size else other_size(normalised(K, shape))
     other = (round((factor or 1) * width), round((factor or 1) * height))
-    if factor and 0.6 < factor < 1.4:  # a crop on two sides moves the principal point as far
+    if factor and 0.6 < factor < 1.4:  # a crop on two sides could also explain this offset
         guess = f"the images are cropped, or the intrinsics are for {other[0]} x {other[1]}"
         tell_once(f"WARNING: {folder}: {guess} (see --camera_size)")
     elif factor:
@@ -300,14 +308,16 @@ def check_centre(folder: Path, K: np.ndarray, shape: tuple[int, ...], has_size: 
 def units_of(
     folder: Path, depths: list[Path], camera: Camera, given: float | None, max_depth: float
 ) -> float:
-    """Units of depth in a metre: as given, as the camera's file says, or else 1000 for whole
-    numbers and 1 for others. ValueError where the depth cannot have this unit.
+    """Returns the depth units per metre. Raises ValueError if the depth maps contradict them.
+
+    Uses `given`, else the camera file's value, else 1000 for integer depth and 1 for floats.
     """
     said = camera.depth_scale
     if said and given and abs(math.log(said / given)) > 0.01:
         wrong = f"{said:g} units per metre, but --depth_scale is {given:g}: correct the wrong one"
         raise ValueError(f"{folder}/camera.json says {wrong}")
-    stored = some_stored(depths) or [read_stored(depths[0])]  # its error says why
+    # If no depth map is readable, read the first one to raise its error
+    stored = some_stored(depths) or [read_stored(depths[0])]
     if not given and all(map(is_stretched, stored)):
         reason = f"{STRETCHED}; if they do share one, confirm it with --depth_scale"
         raise ValueError(f"{folder}: depth spans the full range of its dtype: {reason}")
@@ -333,8 +343,9 @@ def units_of(
 def _check_unit(
     folder: Path, stored: np.ndarray, scale: float, is_typed: bool, is_said: bool, max_depth: float
 ) -> None:
-    """ValueError or a hint if known depths (n,) are unlikely to have this unit. is_typed: it is
-    that of --depth_scale; is_said: of the camera's file.
+    """Raises ValueError or prints a hint if `scale` is implausible for the depths `stored` (n,).
+
+    is_typed: `scale` comes from --depth_scale. is_said: the camera file states it.
     """
     low, high = agreement.METRES
     middle = np.median(stored) / scale
@@ -357,13 +368,13 @@ def _confirming(scale: float) -> str:
 
 
 def to_z(distance: np.ndarray, K: np.ndarray) -> np.ndarray:
-    """Depth along z (H, W) of distances from a camera with these normalised intrinsics."""
+    """Converts distances from the camera (H, W) to z depth. K: normalized intrinsics."""
     rays = unproject(np.ones_like(distance), K)
     return (distance / np.linalg.norm(rays, axis=-1)).astype(np.float32)
 
 
 def jpeg_of(path: Path | None, pixels: np.ndarray) -> bytes:
-    """The bytes of a file that is a JPEG which no viewer turns, else a fine JPEG of its pixels."""
+    """Returns the bytes of `path` if it is a JPEG without EXIF rotation, else encodes `pixels`."""
     if path and path.suffix.lower() in (".jpg", ".jpeg"):
         with Image.open(path) as image:
             if image.getexif().get(0x112, 1) == 1:

@@ -1,1 +1,1 @@
-"""The parts of train.py: compiling, configs, the rules for missing labels, and earlier runs."""
+"""Helpers for train.py: compilation, configs, handling missing labels, and resuming old runs."""

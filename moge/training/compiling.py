@@ -18,11 +18,11 @@ from common.training.compiling import can_compile, report_failures
 
 
 def compile_regions(state: TrainState, cfg: Config, tell: Callable[[str], None]) -> None:
-    """Compile as `cfg.compile` says. `tell` gets the lines for the log, now and during the run."""
+    """Compiles the regions if `cfg.compile` is enabled. `tell` logs, now and during the run."""
     if not (cfg.compile and can_compile(tell)):
         return
     report_failures(tell)
-    # A graph for each kind of alignment and setting of a loss: more than torch keeps by default
+    # Each kind of alignment and each loss setting needs a graph, which exceeds the default limit
     scope.set_attribute(torch._dynamo.config, "cache_size_limit", 64)
     for block in state.model.backbone.blocks:  # type: ignore
         block.compile(dynamic=True)
@@ -31,7 +31,10 @@ def compile_regions(state: TrainState, cfg: Config, tell: Callable[[str], None])
 
 
 def _run_compiled(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    """Call a region so that one graph serves all sizes; with gradients, one more for one image."""
+    """Runs a region compiled, with one graph for all input sizes.
+
+    With gradients enabled, a batch of a single image needs a second graph.
+    """
     from torch._functorch import config as autograd
     from torch.fx.experimental import _config as shapes
 
@@ -40,15 +43,15 @@ def _run_compiled(function: Callable[..., Any], *args: Any, **kwargs: Any) -> An
         return function(*args, **kwargs)  # an alignment without any valid point
     has_backward = torch.is_grad_enabled() and any(tensor.requires_grad for tensor in tensors)
 
-    # Sizes that are equal or 1 in the first call need not stay so. But with the second setting,
-    # PyTorch 2.14 fixes the strides of a backward graph at those of the first call
+    # Do not specialize on sizes that happen to be equal, or 1, in the first call. But with
+    # backed_size_oblivious, PyTorch 2.14 fixes a backward graph's strides to the first call's.
     settings = {"use_duck_shape": False}
     if hasattr(shapes, "backed_size_oblivious"):  # not in older versions of PyTorch
         settings["backed_size_oblivious"] = not has_backward
     with (
         shapes.patch(settings),  # type: ignore
         torch._dynamo.config.patch(specialize_float=True),  # type: ignore
-        # It does the same if Inductor changes the layout of a saved tensor, so save only inputs
+        # Strides also get fixed if Inductor changes a saved tensor's layout, so save only inputs
         autograd.patch(activation_memory_budget=0),  # type: ignore
     ):
         return _compiled(function)(*_uniform(args), **kwargs)
@@ -60,14 +63,17 @@ def _compiled(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _uniform(value: Any) -> Any:
-    """Tensors in one layout. Other strides, an offset or a view's base would need another graph."""
+    """Gives all tensors in `value` a canonical layout.
+
+    Different strides, a storage offset or a view's base tensor would trigger a recompilation.
+    """
     if isinstance(value, dict):
         return {name: _uniform(item) for name, item in value.items()}
     if isinstance(value, tuple):
         return tuple(_uniform(item) for item in value)
     if not isinstance(value, Tensor):
         return value
-    # contiguous() would keep an offset, and any stride of an axis of length 1
+    # contiguous() is not enough: it keeps the offset, and arbitrary strides on axes of length 1
     if value.storage_offset() or value.stride() != torch.empty(value.shape, device="meta").stride():
         value = value.clone(memory_format=torch.contiguous_format)
     return value if value.requires_grad and torch.is_grad_enabled() else value.detach()

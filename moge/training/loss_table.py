@@ -1,4 +1,4 @@
-"""The default table of losses for a network: that of its version, for the heads that it has."""
+"""The default loss table for a network, chosen by its version and by the heads that it has."""
 
 from pathlib import Path
 
@@ -7,7 +7,7 @@ from common import config
 from ..model import MoGe
 
 CONFIGS = Path(__file__).parents[1] / "configs"
-SAME_DATA = {"sfm": "good_real", "lidar": "rough_real"}  # label types of MoGe-1, and of MoGe-2
+SAME_DATA = {"sfm": "good_real", "lidar": "rough_real"}  # label types: MoGe-1 -> MoGe-2
 HEAD_OF = {
     "normal_map_loss": "normal_head",
     "metric_scale_loss": "scale_head",
@@ -16,7 +16,7 @@ HEAD_OF = {
 
 
 def default_losses(model: MoGe) -> config.Config:
-    """The published table for `total_loss`. That of MoGe-2 takes MoGe-1's label types too."""
+    """Returns the published table for `total_loss`. MoGe-2's also accepts MoGe-1's label types."""
     if model.version == "v1":
         return config.read(CONFIGS / "default.yaml").loss
     table = {}
@@ -24,7 +24,7 @@ def default_losses(model: MoGe) -> config.Config:
         table[label] = {name: term for name, term in row.items() if has_head(model, term)}
     for old, new in SAME_DATA.items():
         table[old] = table[new]
-    return config.Config(table)  # which copies the rows
+    return config.Config(table)  # Config copies the rows
 
 
 def has_head(model: MoGe, term: dict) -> bool:
@@ -33,9 +33,11 @@ def has_head(model: MoGe, term: dict) -> bool:
 
 
 def losses_for(model: MoGe, cfg: config.Config) -> config.Config:
-    """The table of a run. A table from a config file is used as it is. Otherwise `cfg.loss` is
-    MoGe-1's with the changes of the command line, which are then made to the network's own.
-    Terms marked `optional` are removed from `cfg.loss` if the network has no head for them.
+    """Returns the loss table for a run.
+
+    A table from a config file is used unchanged. Otherwise `cfg.loss` is MoGe-1's default table
+    plus command-line overrides, and these overrides are applied to the default table of `model`.
+    Terms marked `optional` are removed from `cfg.loss` if `model` has no head for them.
     """
     for row in cfg.loss.values():
         for name, term in list((row or {}).items()):

@@ -1,7 +1,7 @@
-"""Configs and options in the layout of today's official trainer, translated to ours.
+"""Translates configs and options from the current official trainer's layout to ours.
 
-It groups the losses of a label type by the output that they read, and gives each optimizer group a
-name and a type. Options that only have another name are in configs/aliases.yaml.
+The official layout groups the losses of a label type by network output, and gives each optimizer
+group a name and a type. Options that are merely renamed are in configs/aliases.yaml.
 """
 
 import math
@@ -29,8 +29,10 @@ def translate(cfg: Config) -> None:
 
 
 def fit_saving(cfg: Config, words: list[str]) -> None:
-    """The official --checkpoint_every saves checkpoints, whereas `keep_every` only keeps some of
-    `save_every`. If the command line has that option, make `save_every` a divisor of it.
+    """Makes `save_every` a divisor of `keep_every` if the command line has --checkpoint_every.
+
+    That official option saves checkpoints. It maps to `keep_every`, which only retains some of the
+    checkpoints that `save_every` writes.
     """
     names = [word.partition("=")[0].removeprefix("--").replace("-", "_") for word in words]
     if "checkpoint_every" not in names or not cfg.keep_every:
@@ -54,10 +56,10 @@ def _is_group(entry: object) -> bool:
 
 
 def _ungrouped(row: Config) -> Config:
-    """{output: {name: term}} -> {name: term}. A name that is taken becomes OUTPUT_NAME.
+    """Flattens {output: {name: term}} to {name: term}. A duplicate name becomes OUTPUT_NAME.
 
-    An entry without a function comes from the command line, in either layout, and changes the term
-    of its name.
+    An entry without a function is a command-line override, in either layout. It updates the term
+    with the same name.
     """
     entries = []
     for output, group in row.items():
@@ -65,7 +67,7 @@ def _ungrouped(row: Config) -> Config:
             entries.append((output, output, group))
             continue
         for name, entry in group.items():
-            if name in _TERM_KEYS:  # loss.LABEL.mask.weight, where a group is called mask too
+            if name in _TERM_KEYS:  # e.g. loss.LABEL.mask.weight, if mask is also a group's name
                 name, entry = output, {name: entry}
             entries.append((output, name, entry))
     terms = {}
@@ -90,8 +92,9 @@ def _update(term: dict, change: dict) -> None:
 
 
 def _lift_type(optimizer: Config) -> None:
-    """Move the groups' type to the optimizer, unless the command line sets that, and drop their
-    names: the log names a group by its patterns.
+    """Moves the parameter groups' `type` to `optimizer.type`, unless the command line sets that.
+
+    Also drops the groups' names, because the log identifies a group by its patterns.
     """
     types = []
     for group in optimizer.params:

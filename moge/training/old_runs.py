@@ -1,4 +1,4 @@
-"""What runs of earlier versions need to resume with the same command."""
+"""Backward compatibility: lets runs of earlier versions resume with the same command."""
 
 import fnmatch
 
@@ -10,12 +10,13 @@ from common.resume.saved import Saved
 from common.run import Run
 
 _ZOOM = "fov_range_relative"
-_CHANGED = ("MegaDepth", "Waymo")  # entries of v1.json that had no such range up to 6f41629
+_CHANGED = ("MegaDepth", "Waymo")  # data sets in v1.json without `_ZOOM` up to commit 6f41629
 
 
 def keep_zoom(cfg: config.Config, saved: Saved | None, log: Logger) -> None:
-    """Where a resumed run began before v1.json limited the zoom of two data sets, take that limit
-    out of `cfg` again, unless the command line sets it.
+    """Removes v1.json's zoom limit for two data sets from `cfg` if the resumed run predates it.
+
+    A limit that is set on the command line is kept.
     """
     if not (saved and saved.folder and saved.resumes):
         return
@@ -36,8 +37,10 @@ def keep_zoom(cfg: config.Config, saved: Saved | None, log: Logger) -> None:
 def not_in_optimizer(
     model: nn.Module, parts: list[nn.Module], saved: Saved | None
 ) -> list[nn.Module]:
-    """Those of a model's parts that a resumed optimizer has no parameters of. Up to 0.9 it held the
-    LoRA factors of blocks that never run, so these must stay trainable.
+    """Returns the modules in `parts` that have no parameters in the resumed optimizer state.
+
+    Up to version 0.9, the optimizer also held the LoRA factors of blocks that never run. These must
+    stay trainable when such a run resumes.
     """
     groups = saved.training.get("optimizer", {}).get("param_groups", []) if saved else []
     held = [name for group in groups for name in group.get("param_names", [])]
@@ -46,7 +49,7 @@ def not_in_optimizer(
 
 
 def keeps_published_views(run: Run) -> bool:
-    """Whether the run began before 0.12, and so validates on the benchmarks' views and measures."""
+    """Whether the run began before 0.12, and so validates with the benchmark views and metrics."""
     return run.first_format < 7
 
 

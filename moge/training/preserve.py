@@ -1,17 +1,18 @@
 """Fine-tuning without damage to the outputs that the data cannot supervise.
 
-By default the outputs of the initial weights are "protected", image by image: every label trains.
-An output drifts with the layers below it if no loss holds it, so an image without its labels takes
-the prediction of a frozen copy of the initial weights, the teacher. Measured depth still closes
-holes in the mask. The outputs in the option `preserve` ignore all labels instead.
+By default, the outputs of the initial weights are "protected" per image, and all available labels
+are used. An output without a loss drifts as the shared layers change. So an image that lacks labels
+for an output is supervised by the teacher, a frozen copy of the initial weights. Measured depth
+still fills holes in the mask. Outputs listed in the option `preserve` ignore all labels instead.
 
-The teacher gives the mask of an image without sky, the normals of one without dense depth, and the
-metric scale of one without a unit. It nearly doubles a CPU step of `base`, and rare sky is learnt
-slowly. What is preserved is the scene's width in metres, not its depth: if fine-tuning changes the
-predicted focal length, depth changes with it. plain.py has these rules too.
+The teacher provides the mask for images without sky, the normals for images without dense depth,
+and the metric scale for images without metric depth. It nearly doubles the CPU time of a step of
+`base`, and sky is learnt slowly if it is rare. The preserved scale is the scene's width in metres,
+not its depth: if fine-tuning changes the predicted focal length, depth changes with it. plain.py
+follows the same rules.
 
-A loss function of your own turns off the rules for normals and scale. A subclass of `MoGeDataset`,
-your own mask loss, or `--preserve []` turns off all three.
+A custom loss function disables the protection of normals and scale. A subclass of `MoGeDataset`,
+a custom mask loss, or `--preserve []` disables the protection of all three outputs.
 """
 
 import copy
@@ -46,14 +47,14 @@ _LOSSES_OF = {
 _PUBLISHED = {"affine_invariant_global_loss", "affine_invariant_local_loss", "normal_loss"}
 _PUBLISHED = _PUBLISHED.union(["edge_loss"], *_LOSSES_OF.values())
 _HEAD_OF = {"mask": "mask_head", "normal": "normal_head", "metric_scale": "scale_head"}
-_TRUNK = ("backbone", "head", "encoder", "neck")  # of version 1, of version 2
+_TRUNK = ("backbone", "head", "encoder", "neck")  # shared layers: two of MoGe-1, two of MoGe-2
 _WHERE = {
     "mask": "images without sky labels (except where it wrongly masks out valid depth)",
     "normal": "images without dense depth",
     "metric_scale": "images with relative depth",
 }
 _Tensors = dict[str, Tensor]
-_Loss = Callable[[_Tensors, dict[str, Any], dict[str, Any]], _Tensors]  # of out, batch and table
+_Loss = Callable[[_Tensors, dict[str, Any], dict[str, Any]], _Tensors]  # (out, batch, table)
 
 
 def choose_outputs(model: MoGe, sets: RunData, cfg: Config, run: Run) -> None:
@@ -63,7 +64,10 @@ def choose_outputs(model: MoGe, sets: RunData, cfg: Config, run: Run) -> None:
 
 
 def protect_outputs(state: TrainState, cfg: Config, run: Run, step: int) -> list[str]:
-    """Apply that choice to a started run. Returns patterns for the heads that may not change."""
+    """Applies the result of `choose_outputs` after the run has started.
+
+    Returns name patterns of the heads that are allowed to get no gradient, for `UnusedHeads`.
+    """
     state.protected = run.protected_outputs if cfg.preserve is None else []
     describe_preserved(cfg, state)
     state.teacher = open_teacher(cfg, state, run.checkpoints, step, run.resumed_folder)
@@ -79,8 +83,10 @@ def protected(
     tokens: int,
     inputs: dict[str, Any],
 ) -> _Loss:
-    """`total_loss` with the run's rules, for one micro-batch, which is given as it is on the CPU.
-    Runs the teacher on the network's arguments if the batch needs it.
+    """Wraps `total_loss` for one micro-batch, to handle the protected and preserved outputs.
+
+    `micro_batch` must still be on the CPU. If it needs the teacher, this runs the teacher on the
+    network's inputs (`image`, `tokens`, `inputs`).
     """
     if not (state.protected or state.teacher or cfg.get("preserve")):
         return total_loss
@@ -105,7 +111,7 @@ def protected(
 
 
 def outputs_to_preserve(model: MoGe, cfg: Config, saved: Saved | None) -> list[str] | None:
-    """`cfg.preserve`, checked; if that is null, as the resumed run began."""
+    """Validates and returns `cfg.preserve`. If that is null, returns the resumed run's value."""
     resumed = saved.record.options if saved and saved.resumes else {}
     if cfg.preserve is None:
         return resumed.get("preserve")
@@ -126,10 +132,13 @@ def outputs_to_preserve(model: MoGe, cfg: Config, saved: Saved | None) -> list[s
 def outputs_to_protect(
     model: MoGe, sets: RunData, cfg: Config, saved: Saved | None, say: Callable[[str], None]
 ) -> list[str]:
-    """For a new run without `preserve`: the outputs that its initial weights have."""
+    """Returns the outputs to protect: those that the initial weights provide.
+
+    Empty unless this is a new run and `preserve` is null.
+    """
     if cfg.preserve is not None or not (saved or cfg.init) or (saved and saved.resumes):
         return []
-    if type(sets.train) is not MoGeDataset:  # its samples may have other keys
+    if type(sets.train) is not MoGeDataset:  # a subclass's samples may have different keys
         return []
     outputs = [name for name in _HEAD_OF if has_output(model, name)]
     loaded = [name for name in outputs if _is_loaded(model, name, cfg.init_allow)]
@@ -137,7 +146,8 @@ def outputs_to_protect(
     has_own_loss = any(term["function"] not in _PUBLISHED for row in rows for term in row.values())
     if not has_own_loss:
         return loaded
-    has_mask_loss = any("mask" in _trained_by(row) for row in rows)  # else the user's may be one
+    # Without a built-in mask loss, the custom loss may be the one that trains the mask
+    has_mask_loss = any("mask" in _trained_by(row) for row in rows)
     protected = [name for name in loaded if name == "mask" and has_mask_loss]
     if others := [name for name in loaded if name not in protected]:
         reason = "because distillation could conflict with your custom loss"
@@ -164,8 +174,9 @@ def _describe_untrained(output: str, label: str) -> str:
 
 
 def left_to_teacher(batch: dict[str, Any], cfg: Config, state: TrainState) -> dict[str, Tensor]:
-    """{protected output: (B,) bool, the images that cannot supervise it}, for a batch on the CPU.
-    Empty if it needs no teacher.
+    """Maps each protected output to a bool mask (B,) of the images that cannot supervise it.
+
+    `batch` must be on the CPU. Returns {} if the batch does not need the teacher.
     """
     if not (state.protected and state.teacher):
         return {}
@@ -178,14 +189,14 @@ def left_to_teacher(batch: dict[str, Any], cfg: Config, state: TrainState) -> di
 
 
 def has_output(model: MoGe, name: str) -> bool:
-    """name: mask, normal or metric_scale."""
+    """Whether `model` predicts the output `name`: mask, normal or metric_scale."""
     if model.version == "v1":
         return name == "mask"
     return getattr(model, _HEAD_OF[name], None) is not None
 
 
 def _is_loaded(model: MoGe, output: str, allow: list[str]) -> bool:
-    """Whether the initial weights must have all layers that an output depends on."""
+    """Whether all layers that `output` depends on must be loaded, i.e. none matches `allow`."""
     parts = (*_TRUNK, _HEAD_OF[output])
     names = [name for name in model.state_dict() if name.partition(".")[0] in parts]
     return not any(matches(name, allow) for name in names)
@@ -209,15 +220,16 @@ def _without_preserved(table: dict[str, Any], cfg: Config) -> dict[str, dict[str
 
 
 def preserved_heads(cfg: Config, protected: Sequence[str] = ()) -> list[str]:
-    """Patterns for `UnusedHeads`: these heads may stay as they are."""
+    """Returns patterns for `UnusedHeads`: the heads that are allowed to get no gradient."""
     return [f"{_HEAD_OF[name]}.*" for name in cfg.preserve or protected]
 
 
 def open_teacher(
     cfg: Config, state: TrainState, checkpoints: Checkpoints, step: int, resumed: Path | None
 ) -> MoGe | None:
-    """A frozen copy of the run's initial weights, if any output needs one. They are kept
-    in start.pt. resumed: the folder of the checkpoint that the run continues from.
+    """Returns a frozen copy of the run's initial weights, or None if no output needs a teacher.
+
+    The weights are stored in start.pt. resumed: the checkpoint folder that the run resumes from.
     """
     if not (state.protected or set(cfg.preserve or ()) - {"mask"}):
         return None
@@ -250,8 +262,8 @@ _LACKING = {
     "normal": "lacks normals",
     "metric_scale": "is not metric",
 }
-_LOOKED_AT = 32  # instances of each data set
-_DENSE = 0.02  # share of the pixels that must have known neighbours, for normals
+_LOOKED_AT = 32  # number of instances to inspect per data set
+_DENSE = 0.02  # to train normals, this fraction of the pixels must have neighbours with known depth
 
 
 def sharing_features(model: Any, teacher: Any) -> AbstractContextManager[None]:
@@ -287,9 +299,9 @@ def _unjudged(outputs: list[str], sets: RunData, cfg: Config) -> list[str]:
 
 
 def _shown_by(source: Source) -> Iterator[set[str]]:
-    """For instances from all over a data set: the outputs that each has ground truth for."""
+    """Yields the set of outputs with ground truth, for evenly spaced instances of `source`."""
     for name in source.names[:: len(source.names) // _LOOKED_AT + 1]:
-        with suppress(OSError, ValueError):  # the training replaces and counts it
+        with suppress(OSError, ValueError):  # training replaces and counts unreadable instances
             instance = source.instances.read(name.decode())
             known = np.isfinite(instance["depth"])
             has_neighbours = known[1:, 1:] & known[1:, :-1] & known[:-1, 1:]

@@ -1,1 +1,1 @@
-"""Data for dataset.py: the cache of latents, a user's own class, and the check of labels."""
+"""Support for dataset.py: the latent cache, user data set classes and label checks."""

@@ -15,17 +15,20 @@ BACKGROUNDS = {"white": 1.0, "gray": 0.5, "black": 0.0}
 
 
 def open_picture(path: str | Path) -> Image.Image:
-    """Decode a picture. OSError or ValueError names the file."""
+    """Decodes an image. Raises OSError or ValueError, naming the file, if that fails."""
     content = io.BytesIO(storage.read_bytes(path))
     with storage.blame(path, "unreadable image"), Image.open(content) as image:
         image.load()
-        if image.mode == "F" or image.mode.startswith("I"):  # 16 bits, which Pillow would cut
+        if image.mode == "F" or image.mode.startswith("I"):  # Pillow would clip 16-bit values
             return Image.fromarray(read_image(path))
-        return ImageOps.exif_transpose(image)  # a telephone may have been held upright
+        return ImageOps.exif_transpose(image)  # phone photos may be stored rotated
 
 
 def background_color(name: str | float, rng: np.random.Generator | None = None) -> np.ndarray:
-    """Colour (3,) in [0, 1] of a name or a number; with `rng` also "random" and "three_choices"."""
+    """Returns the RGB colour (3,) in [0, 1] for a colour name or a grey level.
+
+    With `rng`, `name` may also be "random" or "three_choices".
+    """
     if name == "random" and rng:
         return rng.random(3).astype(np.float32)
     if name == "three_choices" and rng:

@@ -1,4 +1,4 @@
-"""Which images an object comes from, whether it is rendered, prepared or cached."""
+"""Identifies the source images of an object, for rendered, prepared and cached objects."""
 
 import os
 from collections.abc import Iterable, Iterator, Sequence
@@ -15,12 +15,14 @@ from common.sets.user_set import is_class
 from ..readers import RECORD, Renderings, find_objects
 from .cache import REMEDY, Cache
 
-_PROBES = 8  # objects that are looked up by name, before a whole folder is searched
+_PROBES = 8  # number of objects to look up by name before searching the whole folder
 
 
 def first_images(source: object, names: Iterable[str]) -> Iterator[Image | None]:
-    """For each object of a `Renderings` or a `Cache`, its front view in colour: the file, or the
-    stored ID of the original. None for a user's class, and for the copies of earlier versions.
+    """Yields each object's front colour view: its file, or the stored ID of the original.
+
+    source: a `Renderings` or a `Cache`. Yields None for a user's class, and for copies made by
+    earlier versions.
     """
     if isinstance(source, Cache):
         return map(load_ids(source.folder), names)
@@ -32,15 +34,17 @@ def first_images(source: object, names: Iterable[str]) -> Iterator[Image | None]
 
 
 def pattern_of(root: str | Path) -> str:
-    """The files of a folder that its objects are read from, as a regular expression."""
+    """Returns a regular expression for the files in `root` that objects are read from."""
     if storage.is_file(Path(root, RECORD)):
         return r"[^/]+\.npy"
     return r"(.+/)?(rgb|normals|mask)_000_[^/]+"
 
 
 def check_cache(cache: Cache, root: str | None, names: Sequence[str]) -> None:
-    """ValueError if the cached objects are provably not those of `root`, and a warning if that
-    is only likely. A root that is not on this machine proves nothing.
+    """Checks that `cache` was made from the objects in `root`.
+
+    Raises ValueError for a certain mismatch and warns about a likely one. A `root` that is not
+    available on this machine passes the check.
     """
     if root and is_class(root):
         sources = copies.sources_of(cache.folder)
@@ -70,7 +74,7 @@ def _check_objects(cache: Cache, root: Path, names: Sequence[str]) -> None:
 
 
 def _ids_in(root: Path, names: Sequence[str]) -> Iterator[ImageId | None]:
-    """The IDs of some objects of a folder, as far as it can be read."""
+    """Yields the image IDs of the named objects in `root`, stopping at the first read error."""
     if storage.is_file(root / RECORD):
         yield from map(load_ids(root), names)
     elif names:

@@ -1,12 +1,12 @@
 """Objects from a user's own data set, FILE.py:NAME. An item is a dict of V views:
 
     color     (V, H, W, 4) RGBA in 0..255; or RGB, with a mask
-    normal    (V, H, W, 3) unit vectors, or (n + 1) / 2 * 255, in the axes of each view's own
-              camera: x right, y up, z to the viewer. Not needed to train on colours alone
-    mask      (V, H, W), 0 where there is no object. Without one the alpha counts
+    normal    (V, H, W, 3) unit vectors, or (n + 1) / 2 * 255, in each view's camera frame:
+              x right, y up, z towards the viewer. Not needed to train on colours alone
+    mask      (V, H, W), 0 where there is no object. Defaults to the alpha channel
 
-The views are the six of `nets.camera.VIEWS` in that order, or just those of a model with fewer.
-Further keys are passed on as they are.
+The views are the six of `nets.camera.VIEWS`, in that order. For a model with fewer views, an item
+may hold only the model's views. Extra keys are passed on unchanged.
 """
 
 import hashlib
@@ -24,21 +24,22 @@ from common.sets.user_set import UserSet
 from ..nets.camera import DOMAINS, VIEWS
 from ..readers import enlarged, resize_view
 
-# What samples, training steps and evaluation put into a batch
+# Reserved keys, which the samples, the training step and evaluation put into a batch
 BATCH_KEYS = {"rgba", "condition", "clip", "background", "rotation", "camera", "is_normal"}
 BATCH_KEYS |= {"targets", "mean", "std", "condition_mean", "condition_std", "embedding"}
 BATCH_KEYS |= {"noisy", "t", "latent", "tokens", "target", "snr", "index", "seed", "path"}
 
 
 class Views(dict[str, dict[str, np.ndarray]]):
-    """What `Renderings.read` returns, with an item's further keys and its "path" for the log."""
+    """The result of `Renderings.read`, plus the item's extra keys and its "path" for the log."""
 
     further: dict[str, Any]
 
 
 class UserObjects:
-    """A source of views like `Renderings`. Reads a few of the named objects in these domains at
-    once, so that a mistake shows before the first step.
+    """The objects of FILE.py:NAME, with the interface of `Renderings`.
+
+    The constructor reads `domains` for a few of `names`, so that errors show up early.
     """
 
     def __init__(
@@ -70,7 +71,7 @@ class UserObjects:
     def read(
         self, name: str, needed: dict[str, tuple[str, ...]], place: tuple[float, float] = (0.5, 0.5)
     ) -> Views:
-        """As `Renderings.read`. ValueError or OSError names the item."""
+        """Like `Renderings.read`. Raises ValueError or OSError, naming the item, on failure."""
         item = self._item(name)
         domains = {domain for of_view in needed.values() for domain in of_view}
         pixels, masks = self._arrays(item, domains)
@@ -88,16 +89,16 @@ class UserObjects:
         return result
 
     def where(self, name: str) -> str:
-        """What the log calls an object."""
+        """Returns the location of an object, for the log."""
         return f"{self.root}[{name}]"
 
     def too_small(self, name: str) -> str:
-        """Says so where an object's views are enlarged; else ""."""
+        """Returns a warning if the object's views have to be upscaled, else ""."""
         colors = self._item(name).image("color", ("V",))
         return enlarged(min(colors.shape[1:3]), self.resolution)
 
     def digest(self, name: str) -> str:
-        """A hash of an object's views, by which a cache sees that they have changed."""
+        """Returns a hash of the object's views, which the cache uses to detect changes."""
         digest = hashlib.sha256()
         for view in self.read(name, dict.fromkeys(self.views, DOMAINS)).values():
             for rgba in view.values():
@@ -113,7 +114,10 @@ class UserObjects:
     def _arrays(
         self, item: Item, domains: Collection[str]
     ) -> tuple[dict[str, np.ndarray], np.ndarray | None]:
-        """{domain: (V, H, W, 3 or 4) uint8} and the masks (V, H, W) uint8; without those, RGBA."""
+        """Returns {domain: (V, H, W, 3 or 4) uint8} and the masks (V, H, W) uint8.
+
+        If the item has no mask, the masks are None and all images are RGBA.
+        """
         colors = item.image("color", ("V",), channels=None)
         count, height, width, channels = colors.shape
         if count not in (len(VIEWS), len(self.views)):
@@ -127,7 +131,7 @@ class UserObjects:
             raise item.mistake("color", "has no transparent pixel", expected)
 
         if "normal" not in domains:
-            item.value("normal")  # it is no further key
+            item.value("normal")  # mark it as read, so that it is not passed on as an extra key
             return {"color": colors}, masks
         normals = _read_normals(item)
         if masks is None and (normals.shape[-1] == 3 or normals[..., 3].min() == 255):
@@ -140,7 +144,7 @@ class UserObjects:
 
 
 def _read_masks(item: Item) -> np.ndarray:
-    """(V, H, W) uint8, from bool or from numbers up to 1 or up to 255."""
+    """Returns the masks as (V, H, W) uint8. The item's may be bool, in 0..1 or in 0..255."""
     masks = item.array("mask", ("V", "H", "W"), np.float32)
     if masks.max() <= 1:
         masks *= 255
@@ -148,7 +152,7 @@ def _read_masks(item: Item) -> np.ndarray:
 
 
 def _read_normals(item: Item) -> np.ndarray:
-    """(V, H, W, 3 or 4) uint8, as in a file."""
+    """Returns the normals as (V, H, W, 3 or 4) uint8, encoded as in an image file."""
     if "normal" not in item:
         expected = "(V, H, W, 3), or pred_type color (eval.py: --domain color)"
         raise item.mistake("normal", "is missing", expected)
@@ -160,7 +164,10 @@ def _read_normals(item: Item) -> np.ndarray:
 
 
 def _are_vectors(normals: Any) -> bool:
-    """Whether normals are floats in -1..1. Every object has some with a negative component."""
+    """Whether `normals` are float vectors in -1..1 rather than encoded images.
+
+    The test relies on every object having some normals with a negative component.
+    """
     try:
         values = np.asarray(normals)
     except ValueError:  # views of different sizes

@@ -1,1 +1,1 @@
-"""What infer.py and eval.py need: their inputs, post-processing, and the files they write."""
+"""Input reading, post-processing and output files for infer.py and eval.py."""

@@ -1,4 +1,4 @@
-"""The input of infer.py: an image of an object, framed as the training's renderings are."""
+"""The input of infer.py: an image of an object, framed like the training renderings."""
 
 import warnings
 from collections import Counter
@@ -15,17 +15,17 @@ from common.files.photographs import list_photographs
 from ..nets import clip
 from .masks import read_cut_out
 
-OBJECT_SIZE = 0.54  # of a rendering's side, what the longer one of its object takes on average
-SIZE_RANGE = (0.4, 0.75)  # and at least and at most
+OBJECT_SIZE = 0.54  # an object's longer side as a fraction of the rendering's side, on average
+SIZE_RANGE = (0.4, 0.75)  # minimum and maximum of that fraction
 
 
 def has_alpha(image: Image.Image) -> bool:
-    """Whether a part is transparent: many programs write an alpha of 255 everywhere."""
+    """Returns whether any pixel has alpha below 255. Many programs write a fully opaque channel."""
     return bool(np.min(np.asarray(image.convert("RGBA").getchannel("A"))) < 255)
 
 
 def clear_veil(image: Image.Image) -> Image.Image:
-    """As RGBA, without the faint alpha, up to 5 %, that cut-out tools leave around an object."""
+    """Converts to RGBA and zeroes the faint alpha (up to 5 %) that background removers leave."""
     image = image.convert("RGBA")
     table = [value if value > 12 else 0 for value in range(256)]
     image.putalpha(image.getchannel("A").point(table))
@@ -39,11 +39,12 @@ def frame_object(
     published: bool = False,
     size_range: tuple[float, float] = SIZE_RANGE,
 ) -> np.ndarray:
-    """A picture of an object, centred in a square: (4, size, size) float32 in [0, 1], with alpha.
+    """Centres an object in a square image. Returns RGBA (4, size, size) float32 in [0, 1].
 
-    crop_size: scale the object so that its longer side takes so many pixels, or below 1 this part
-    of the square, unless it is centred and takes a part in `size_range`; -1: keep the framing.
-    published: lose the last row and column of the object, as the published sampler does.
+    crop_size: target length of the object's longer side, in pixels, or as a fraction of `size` if
+        below 1. With a fraction, an object that is already centred and within `size_range` keeps
+        its framing. -1 always keeps the framing.
+    published: drop the last row and column of the object, as the published sampler does.
     """
     image = image.convert("RGBA") if published else clear_veil(image)
     box = image.getchannel("A").getbbox()
@@ -85,11 +86,13 @@ def read_input(
     size_range: tuple[float, float] = SIZE_RANGE,
     warn: bool = False,
 ) -> dict[str, np.ndarray]:
-    """An input picture, a file or (H, W, 4) uint8 RGBA, as "condition" and "clip" of `compose`.
+    """Converts an input image to the "condition" and "clip" arrays, as `compose` returns them.
 
-    assume_foreground: without alpha all of it is the object; warn: with a warning. crop_inclusive:
-    keep the object's last row and column even if `published`. For the others see `frame_object`.
-    ValueError or OSError names the file.
+    path: a file, or an (H, W, 4) uint8 RGBA array.
+    assume_foreground: treat an image without alpha as all foreground, with a warning if `warn`.
+    crop_inclusive: keep the object's last row and column even if `published`.
+
+    For the other arguments see `frame_object`. Raises ValueError or OSError with the file's name.
     """
     image = Image.fromarray(path if isinstance(path, np.ndarray) else read_cut_out(path))
     name = "the input array" if isinstance(path, np.ndarray) else path
@@ -112,7 +115,7 @@ def read_input(
 
 
 def list_pictures(path: Path) -> dict[str, Path]:
-    """{name: file} of a picture, or of all in a folder. Where names are alike, endings stay."""
+    """Returns {name: file} for one image or a folder. Names that clash keep their extension."""
     files = list_photographs(path, once=False) if path.is_dir() else [path]
     if not files:
         raise FileNotFoundError(f"{path}: no images found ({', '.join(IMAGES)})")

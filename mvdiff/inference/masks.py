@@ -1,4 +1,4 @@
-"""Where the object is in a photograph: by its alpha, by a mask file, or against the background."""
+"""Foreground masks for photographs: from alpha, from a mask file, or by background colour."""
 
 import re
 from collections.abc import Callable
@@ -16,14 +16,14 @@ from common.files.images import read_rgba
 from common.files.pairing import pair_with
 from common.files.photographs import MAP_NAME, has_aspect, name_of
 
-WORDS = ("mask", "matte", "alpha")  # in the name of a mask
-FOLDERS = ("mask", "masks", "alpha", "mattes")  # of masks, in that of the images or beside it
-WIDTH = 320  # pixels, at which shadows are looked for
-SOFT = 12  # grey levels from pixel to pixel there: shadows change by less, edges by more
+WORDS = ("mask", "matte", "alpha")  # words that mark a file name as a mask
+FOLDERS = ("mask", "masks", "alpha", "mattes")  # mask folders, inside or next to the image folder
+WIDTH = 320  # image width in pixels for shadow detection
+SOFT = 12  # grey levels per pixel at that width: shadows have a smaller gradient, edges a larger
 
 
 def read_cut_out(path: str | Path) -> np.ndarray:
-    """An image as (H, W, 4) uint8 RGBA: with its own alpha, or else that of its mask, if any."""
+    """Reads an image as (H, W, 4) uint8 RGBA. If it is opaque, any mask file supplies the alpha."""
     rgba = read_rgba(path)
     file = find_mask(Path(path)) if rgba[..., 3].min() == 255 else None
     if file:
@@ -33,8 +33,10 @@ def read_cut_out(path: str | Path) -> np.ndarray:
 
 
 def find_mask(image: Path) -> Path | None:
-    """The mask of an image: 00_mask.png, 00.jpg.png or a black-and-white 00.png beside 00.jpg, or
-    the file of its name or number in masks/.
+    """Returns the mask file of `image`, or None.
+
+    For 00.jpg, this is 00_mask.png, 00.jpg.png or a black-and-white 00.png in the same folder, or
+    else the file with the same name or number in masks/.
     """
     for file in _images_in(image.parent, name_of).get(name_of(image), []):
         if file.name != image.name:
@@ -75,19 +77,19 @@ def _numbers_of(file: Path) -> str:
 
 
 def is_mask(pixels: np.ndarray) -> bool:
-    """Whether nearly all of an image (H, W, 4) is black, or else of one grey or white."""
+    """Returns whether an image (H, W, 4) is nearly binary: black and one grey level or white."""
     levels = pixels[..., :3].max(-1) / max(1, pixels[..., :3].max())
     return levels.min() < 0.1 and ((levels > 0.1) & (levels < 0.9)).mean() < 0.05
 
 
 def read_mask(path: Path, shape: tuple[int, ...]) -> np.ndarray:
-    """A mask file as the alpha (H, W) uint8 of an image of this shape."""
+    """Reads a mask file as an alpha channel (H, W) uint8, resized to `shape`."""
     rgba = read_rgba(path)
     if not has_aspect(rgba, shape[::-1]):
         sizes = f"{rgba.shape[1]}x{rgba.shape[0]}, but its image is {shape[1]}x{shape[0]}"
         raise ValueError(f"{path}: the mask is {sizes}: both must have the same aspect ratio")
     levels = rgba[..., 3] if rgba[..., 3].min() < 255 else rgba[..., :3].max(-1)
-    mask = levels > levels.max() / 2  # also of 0 and 1, and without the ringing of JPEG
+    mask = levels > levels.max() / 2  # handles 0/1 masks too, and removes JPEG ringing
     if border_of(mask).mean() > 0.9 and not mask.all():
         tell_once(f"{path.parent}: the masks are white at the border: treating black as the object")
         mask = ~mask
@@ -99,8 +101,9 @@ def border_of(image: np.ndarray) -> np.ndarray:
 
 
 def guess_mask(pixels: np.ndarray) -> tuple[np.ndarray, str]:
-    """The alpha (H, W) uint8 of the largest thing in an image (H, W, 3) that differs from the
-    colour of the border; and what may be wrong with it, or "".
+    """Segments the largest region of an image (H, W, 3) that differs from the border colour.
+
+    Returns the alpha (H, W) uint8, and a warning about possible errors or "".
     """
     lab = cv2.cvtColor(cv2.GaussianBlur(pixels, (5, 5), 0), cv2.COLOR_RGB2LAB).astype(np.float32)
     background = np.median(border_of(lab), 0)
@@ -115,14 +118,15 @@ def guess_mask(pixels: np.ndarray) -> tuple[np.ndarray, str]:
     if shadow.sum() <= 0.05 * mask.sum():
         return 255 * mask, ""
     rest = mask * ~shadow
-    if not rest.any() or has_other_hue[rest > 0].mean() < 0.5:  # a grey object looks the same
+    # A grey object cannot be told from a shadow
+    if not rest.any() or has_other_hue[rest > 0].mean() < 0.5:
         return 255 * mask, "a shadow on the background may be mistaken for the object"
     rest = cv2.morphologyEx(rest, cv2.MORPH_OPEN, np.ones((3, 3), np.uint8))
     return 255 * largest_part(rest), "a shadow on the background was removed"
 
 
 def largest_part(mask: np.ndarray) -> np.ndarray:
-    """The largest connected part of a mask (H, W) uint8 of 0 and 1, without holes."""
+    """Returns the largest connected component of a 0/1 mask (H, W) uint8, with its holes filled."""
     outlines, _ = cv2.findContours(mask, cv2.RETR_EXTERNAL, cv2.CHAIN_APPROX_NONE)
     part = np.zeros_like(mask)
     if outlines:
@@ -131,7 +135,7 @@ def largest_part(mask: np.ndarray) -> np.ndarray:
 
 
 def smooth_from_border(lightness: np.ndarray, barrier: np.ndarray) -> np.ndarray:
-    """The pixels (H, W) that the border reaches without crossing an edge or a barrier."""
+    """Returns the mask (H, W) of a flood fill from the border that stops at edges and `barrier`."""
     height, width = lightness.shape
     size = (WIDTH, max(1, round(WIDTH * height / width))) if width > WIDTH else (width, height)
     small = cv2.resize(lightness, size, interpolation=cv2.INTER_AREA)

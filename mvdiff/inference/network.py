@@ -1,4 +1,4 @@
-"""The options that eval.py and infer.py share, and the networks that they select."""
+"""Model options and model loading, shared by eval.py and infer.py."""
 
 import argparse
 from collections.abc import Callable
@@ -17,7 +17,7 @@ from . import settings
 
 
 def add_network_options(add: Callable, names: str = NAMES) -> None:
-    """The options of eval.py and infer.py that say how the networks are run."""
+    """Adds the model options of eval.py and infer.py."""
     count = config.number(int, 1)
     words = f"{names}. A folder with unet/ vae/ image_encoder/ scheduler/ works too"
     add("--checkpoint", "--weights", default="base", help=words)
@@ -37,8 +37,9 @@ def add_network_options(add: Callable, names: str = NAMES) -> None:
 def open_networks(
     args: argparse.Namespace, device: torch.device, rounded: bool = False
 ) -> tuple[Networks, int, torch.dtype | None]:
-    """The networks that these options name, the side of their images, and their precision.
-    rounded: the UNet will only run in this precision, and is stored in it.
+    """Loads the networks that `args` selects. Returns (networks, image size, autocast dtype).
+
+    rounded: store the UNet's weights in that dtype. The UNet must then run in that precision.
     """
     if args.variant:
         print("--variant has no effect: .fp16 files are found automatically")
@@ -54,7 +55,7 @@ def open_networks(
 
 
 def choose_settings(args: argparse.Namespace, defaults: dict, stored: dict) -> None:
-    """Fill in the options that were not given. Prints them, and warns of untrained ones."""
+    """Fills in missing options and prints them. Warns of values that training did not cover."""
     lines = [fill_in(args, defaults, stored)]
     for guidance in np.atleast_1d(args.guidance):
         asked = vars(args) | {"guidance": guidance}

@@ -14,15 +14,18 @@ from common.weights import read_tensors
 
 Distance = Callable[[Tensor, Tensor], Tensor]  # two batches (N, 3, H, W) in [0, 1] -> (N,)
 
-# The package's file of linear weights has a format that PyTorch 2.16 no longer loads safely. It is
-# known by its hash, so the weights are read directly: (offset in bytes, number) for each layer
+# PyTorch 2.16 cannot safely load the format of the package's linear weights. If the file has this
+# hash, the weights are read from its raw bytes. _LAYERS holds (byte offset, count) for each layer
 _SHA256 = "a78928a0af1e5f0fcb1f3b9e8f8c3a2a5a3de244d830ad5c1feddc79b8432868"
 _LAYERS = ((6001, 64), (5481, 128), (6265, 256), (3425, 512), (1369, 512))
 _VGG = "vgg16-397923af.pth"
 
 
 def load_lpips(device: torch.device) -> Distance:
-    """The distance. torchvision downloads VGG-16 once. ValueError without package or weights."""
+    """Returns the LPIPS distance function. torchvision downloads VGG-16 on first use.
+
+    Raises ValueError if the `lpips` package or the VGG-16 weights are unavailable.
+    """
     try:
         import lpips
     except ImportError:
@@ -33,7 +36,7 @@ def load_lpips(device: torch.device) -> Distance:
         raise ValueError(f"LPIPS downloads VGG-16, and {pickled.RISK}: upgrade it, or {remedy}")
     try:
         with warnings.catch_warnings():
-            warnings.simplefilter("ignore", UserWarning)  # it calls torchvision by old arguments
+            warnings.simplefilter("ignore", UserWarning)  # lpips uses old torchvision arguments
             network = lpips.LPIPS(net="vgg", pretrained=False, verbose=False).to(device)
     except OSError as error:
         raise ValueError(f"LPIPS needs VGG-16, whose download failed ({error}): {remedy}") from None

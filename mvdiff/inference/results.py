@@ -19,7 +19,7 @@ from .mesh import reconstruct
 from .mesh._files import write_mesh
 from .mesh._turntable import draw_turntable
 
-_VIEWS = ("rgb_000_*.png", "normals_000_*.png")  # a mesh is made from any that are there
+_VIEWS = ("rgb_000_*.png", "normals_000_*.png")  # meshing reads whichever of these files exist
 _VIEWS += ("normals/normals_000_*.png", "masked_colors/rgb_000_*.png")
 _MESH = ["mesh.ply", "turntable.png"]
 
@@ -29,7 +29,10 @@ def item_of(out: Path, name: str, with_mesh: bool, origin: str = "") -> Item:
     patterns = [f"{glob.escape(name)}/{pattern}" for pattern in _VIEWS]
 
     def unrecorded() -> list[str]:
-        """The results of a version without records. Renderings have no grid.png."""
+        """Lists the result files of older versions, which kept no record of their outputs.
+
+        Results are recognized by grid.png, which renderings do not have.
+        """
         if not (out / name / "grid.png").exists():
             return []
         views = [path for pattern in patterns for path in out.glob(pattern)]
@@ -50,14 +53,15 @@ def write_views(
     background: float,
     published: bool,
 ) -> None:
-    """Write images (D, V, 3, R, R) in [0, 1], normals first if there are any, with alpha.
-    published: in the folders that the published mesh step reads, and also without alpha.
+    """Writes `images` (D, V, 3, R, R) in [0, 1] as RGBA files. Normals, if any, must come first.
+
+    published: use the folder layout of the published meshing code, and also write RGB copies.
     """
     folders = {"normal": {"RGBA": folder}, "color": {"RGBA": folder}}
     if published:
         folders = {"normal": {"RGBA": folder, "RGB": folder / "normals"}}
         folders["color"] = {"RGBA": folder / "masked_colors", "RGB": folder}
-    # `foreground` removes specks and thin parts. Keep those that clearly are not background
+    # `foreground` removes specks and thin parts. Restore pixels that are clearly not background
     is_clear = (images[0] - background).norm(dim=1) > 0.3
     alpha = 255 * (foreground(images[0], background) | is_clear).byte()  # (V, R, R)
     for d, domain in enumerate(domains):
@@ -72,8 +76,8 @@ def write_views(
 def grid(
     condition: Tensor, images: Tensor, domains: tuple[str, ...], views: tuple[str, ...]
 ) -> np.ndarray:
-    """The input picture (3, R, R) in [-1, 1] and the views (D, V, 3, R, R) in [0, 1], by name."""
-    first = [("input", condition / 2 + 0.5), (" ", torch.ones_like(condition))]  # of each row
+    """Tiles the input (3, R, R) in [-1, 1] and the views (D, V, 3, R, R) in [0, 1], with titles."""
+    first = [("input", condition / 2 + 0.5), (" ", torch.ones_like(condition))]  # the first column
     pictures = {}
     for domain, row, (title, picture) in zip(domains, images, first, strict=False):
         pictures[title] = picture
@@ -84,7 +88,7 @@ def grid(
 
 
 def add_mesh(folder: Path, device: torch.device) -> None:
-    """Write the mesh of the views in a folder, and an image of it, beside them."""
+    """Reconstructs a mesh from the views in `folder`. Writes mesh.ply and turntable.png there."""
     mesh = reconstruct(folder, device)
     write_mesh(folder / "mesh.ply", mesh)
     write_image(folder / "turntable.png", draw_turntable(mesh))

@@ -1,14 +1,15 @@
-"""How weights are to be sampled, which they store under "inference".
+"""Sampling settings, which a checkpoint stores under the key "inference".
 
-    steps, guidance, eta     of the sampler
+    steps, guidance, eta     sampler parameters
     domain                   joint, color or normal
-    condition_view           the view that the input image is taken for
-    crop_size                the share of the image that an object's longer side takes
-    trained                  what the run has covered, for `untrained`: "one_step" and "dropout"
-                             (bool), the condition "views", the smallest and the largest "sizes";
-                             the "guidance" that chose the best weights, if it is a third one
+    condition_view           the view that the input image is assumed to show
+    crop_size                the object's longer side as a fraction of the image side
+    trained                  what training covered, for `untrained`: "one_step" and "dropout"
+                             (bool), the condition "views", and the smallest and largest object
+                             "sizes". Also the "guidance" that selected the best weights, if it is
+                             neither 1 nor the stored guidance
 
-All but the last are options of infer.py. Any may be missing, as in published weights.
+All except `trained` are options of infer.py. Any may be missing, as in published weights.
 
                      what a run stores                                       if it is missing
     steps, eta       `val.steps` (1 with `noise.one_step`), `val.eta`        50, 1
@@ -44,22 +45,22 @@ DEFAULTS: Settings = {
 }
 # The settings that unet/config.json can hold too, and their names there
 _IN_CONFIG = {"guidance": "guidance", "steps": "steps", "crop_size": "object_size"}
-_MEASURED = 16  # objects whose size stands for that of a data set
-_SIZE_MARGIN = 0.04  # as they do not include the set's extremes
+_MEASURED = 16  # number of objects measured to estimate a data set's object size
+_SIZE_MARGIN = 0.04  # widens the measured size range, as so few objects miss the extremes
 
 
 def from_config(unet_config: dict[str, Any]) -> Settings:
-    """The settings in a UNet's config, which are all that earlier versions have stored."""
+    """Extracts the settings from a UNet config. Earlier versions stored no other settings."""
     return {key: unet_config[name] for key, name in _IN_CONFIG.items() if name in unet_config}
 
 
 def for_config(settings: Settings) -> dict[str, Any]:
-    """The reverse, for programs that read only the config."""
+    """The inverse of `from_config`, for programs that read only the UNet config."""
     return {name: settings[key] for key, name in _IN_CONFIG.items() if key in settings}
 
 
 def size_range(stored: Settings) -> tuple[float, float]:
-    """The sizes at which a centred object is left as it is: about those seen in training."""
+    """Returns the range of object sizes that need no rescaling: roughly those seen in training."""
     if "sizes" not in stored.get("trained", {}):
         return SIZE_RANGE
     smallest, largest = stored["trained"]["sizes"]
@@ -67,7 +68,7 @@ def size_range(stored: Settings) -> tuple[float, float]:
 
 
 def untrained(stored: Settings, asked: Settings) -> list[str]:
-    """A warning for each setting that needs what the weights' run has not trained."""
+    """Returns a warning for each setting in `asked` that the weights were not trained for."""
     trained = stored.get("trained", {})
     lines = []
     if trained.get("one_step") and asked["steps"] != 1:
@@ -91,8 +92,11 @@ def untrained(stored: Settings, asked: Settings) -> list[str]:
 
 
 def guidance_of_run(cfg: Any, resumed: Settings) -> float:
-    """The largest of `val.guidance`, as published. resumed: what the run has stored so far, which
-    it keeps: version 0.10 stored the first, or that of the initial weights.
+    """Returns the guidance that a run stores: the largest of `val.guidance`, as published.
+
+    resumed: the settings stored in the resumed checkpoint. Their guidance is kept if `val.guidance`
+    is the default or contains it. Version 0.10 stored the first of `val.guidance`, or the guidance
+    of the initial weights.
     """
     is_default = cfg.val.guidance == cfg.defaults.val.guidance
     if "guidance" in resumed and (is_default or resumed["guidance"] in cfg.val.guidance):
@@ -107,8 +111,12 @@ def settings_of_run(
     sizes: list[float],
     guidance: float | None = None,
 ) -> Settings:
-    """The settings to store: those of the validation, or without one those of the initial weights,
-    as far as the run trains them. sizes: see `measure_objects`; without any, the inherited ones.
+    """Returns the settings that a run stores in its checkpoints.
+
+    They come from the validation config or, without validation, from the initial weights
+    (`inherited`), and are restricted to what the run trains.
+
+    sizes: see `measure_objects`. If empty, the inherited sizes are used.
     guidance: see `guidance_of_run`.
     """
     if is_validated:
@@ -150,12 +158,14 @@ def _without_validation(cfg: Any, inherited: Settings) -> Settings:
 
 
 def measure_objects(dataset: Any) -> list[float]:
-    """The share of the input image that the object's longer side takes, in each of the first
-    samples of a `MultiViewDataset`. Empty if they have no images, as those of a cache.
+    """Returns the object sizes in the first samples of a `MultiViewDataset`.
+
+    A size is the object's longer side as a fraction of the input image's side. The list is empty
+    if the samples have no images, as with a cache.
     """
     sizes = []
     for position in range(min(len(dataset), _MEASURED)):
-        with suppress(Exception):  # training names an unreadable sample when it gets to it
+        with suppress(Exception):  # the training loop reports unreadable samples later
             mask = np.asarray(dataset.read(position)["condition"])[..., 3] > 127
             rows, columns = np.nonzero(mask)
             sizes.append(float(1 + max(np.ptp(rows), np.ptp(columns))) / len(mask))
@@ -163,8 +173,9 @@ def measure_objects(dataset: Any) -> list[float]:
 
 
 def validate_as_trained(cfg: Any, settings: Settings, log: "Logger") -> None:
-    """Keep the validation that chooses the best weights to what the run trains. An option on the
-    command line is followed, with a warning.
+    """Restricts `val.steps` and `val.guidance`, which select the best weights, to trained values.
+
+    A value given on the command line is kept, with a warning.
     """
     if cfg.val.steps != settings["steps"] and "steps" not in cfg.val.typed:
         cfg.val.steps = settings["steps"]
@@ -179,10 +190,10 @@ def validate_as_trained(cfg: Any, settings: Settings, log: "Logger") -> None:
 
 
 def eval_note(cfg: Any, stored: Settings, held_out: int) -> str:
-    """The line below a run's table: how eval.py scores so many held-out objects in the same way."""
+    """Returns a note with the eval.py options that reproduce validation on `held_out` objects."""
     if cfg.val.root:
         options = {"data": cfg.val.root}
-        if held_out == cfg.val.objects:  # there may be more
+        if held_out == cfg.val.objects:  # the folder may hold more objects
             options["limit"] = held_out
     else:
         options = {"data": cfg.data.root, "num_validation_samples": held_out}

@@ -1,7 +1,7 @@
 """Norms that keep 16-bit features in 16 bits on a GPU. Their kernels still sum in float32.
 
-CUDA's autocast would copy the input to float32, and the next layer would copy the result back: an
-estimated eighth of a training step on an H100.
+CUDA's autocast would copy the input to float32, and the next layer would copy the result back.
+Those copies take an estimated eighth of a training step on an H100.
 """
 
 import torch

@@ -1,4 +1,4 @@
-"""Published weights in the layout of diffusers: their files, configs and names, as ours."""
+"""Translates the files, configs and parameter names of published diffusers weights to ours."""
 
 import inspect
 
@@ -24,7 +24,7 @@ FIXED = {
     "scheduler": {"thresholding": False},
 }
 # fmt: on
-# Names of attention layers in older files, and today's
+# Names of attention layers: older files -> current
 RENAMED = {
     ".attn_joint.": ".attn_joint_last.",
     ".norm_joint.": ".norm_joint_last.",
@@ -37,7 +37,7 @@ RENAMED = {
 }
 # Keys that only one part's config has
 _KEY_OF = {"cross_attention_dim": "unet", "latent_channels": "vae", "patch_size": "image_encoder"}
-# Parts that weights to start from may lack, each as a whole
+# Groups of layers that the initial weights may lack, but only entirely
 NEW_PARTS = ("*_joint_mid.*", "*_joint_last.*", "class_embedding.*")
 
 
@@ -46,12 +46,12 @@ def config_name(part: str) -> str:
 
 
 def part_of(config: dict) -> str | None:
-    """The part that a config.json describes; None if it does not tell."""
+    """Returns the pipeline part that a config.json describes, or None if no key identifies it."""
     return next((part for key, part in _KEY_OF.items() if key in config), None)
 
 
 def rename(weights: dict[str, Tensor]) -> dict[str, Tensor]:
-    """Weights by today's names; the autoencoder's attention has 1x1 kernels in older files."""
+    """Renames weights to the current names. Turns old 1x1 VAE attention kernels into matrices."""
     renamed = {}
     for name, value in weights.items():
         for old, new in RENAMED.items():
@@ -63,8 +63,11 @@ def rename(weights: dict[str, Tensor]) -> dict[str, Tensor]:
 
 
 def arguments_of(kind: type[nn.Module], config: dict, part: str) -> dict:
-    """The arguments of a network that a published config means. ValueError: it is unsupported."""
-    config = config | (config.get("vision_config") or {})  # of the whole CLIP
+    """Translates a published config to constructor arguments for the network class `kind`.
+
+    Raises ValueError if the config has an unsupported value.
+    """
+    config = config | (config.get("vision_config") or {})  # a full CLIP config nests this section
     for key, supported in FIXED[part].items():
         value = config.get(key)
         if value is not None and value != supported:
@@ -75,7 +78,7 @@ def arguments_of(kind: type[nn.Module], config: dict, part: str) -> dict:
 
 
 def unet_attention(config: dict) -> dict:
-    """The arguments of `UNet` for its attention layers, which published configs put otherwise."""
+    """Returns the attention arguments of `UNet`, which published configs express differently."""
     arguments = {}
     types = [name.replace("MV2D", "2D") for name in config.get("down_block_types") or []]
     for name in types:

@@ -56,7 +56,7 @@ def main() -> None:
     roots = folders_of(args.input)
     inputs = [args.lora, args.input if Path(args.input).is_file() else None]
     for part, root in roots.items():
-        with suppress(FileNotFoundError):  # a file of weights has no such folder
+        with suppress(FileNotFoundError):  # a single weights file has no folder for its parts
             inputs += part_folder(root, part).glob("*")
     outputs = Outputs(args.output, "convert.py", inputs, args.overwrite, "--output")
     item = pipeline_item(args.output)
@@ -93,7 +93,7 @@ def main() -> None:
 
 
 def _official_needs(unet: UNet, inference: dict[str, Any], size: int) -> list[str]:
-    """What to give the official pipeline, where it differs from that for the published weights."""
+    """Returns the settings for the official pipeline that differ from the published model's."""
     needs = []
     if inference.get("steps", UNet.steps) != UNet.steps:
         needs.append(f"num_inference_steps={inference['steps']}")
@@ -116,7 +116,7 @@ def _official_needs(unet: UNet, inference: dict[str, Any], size: int) -> list[st
 
 
 def _write_file(path: Path, unet: UNet, about: dict[str, Any]) -> None:
-    """The weights with what is known about them, in the format that the suffix names."""
+    """Saves the UNet weights with the metadata `about`. The suffix of `path` selects the format."""
     if path.suffix == ".safetensors":
         metadata = {key: json.dumps(value) for key, value in about.items()}
         save_safetensors(unet.state_dict(), path, metadata)

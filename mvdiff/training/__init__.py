@@ -1,1 +1,1 @@
-"""The parts of train.py: compiling, and the noise of a training step."""
+"""Helpers for train.py: compilation, training noise, final evaluation, and resuming runs."""

@@ -8,7 +8,7 @@ from common.training.compiling import can_compile, report_failures
 
 
 def compile_regions(state: TrainState, cfg: Config, tell: Callable[[str], None]) -> None:
-    """Compile as `cfg.compile` says. `tell` gets the lines for the log, now and during the run."""
+    """Compiles the regions if `cfg.compile` is enabled. `tell` logs, now and during the run."""
     if not (cfg.compile and can_compile(tell)):
         return
     report_failures(tell)

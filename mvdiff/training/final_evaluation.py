@@ -1,4 +1,4 @@
-"""Scores a run's UNet as infer.py will sample it, whose guidance may not be the validation's.
+"""Scores a run's UNet with infer.py's sampling settings. Validation may use a different guidance.
 
 The comparison is in common/scoring/refinement_ablation.py.
 """

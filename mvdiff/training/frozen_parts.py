@@ -1,4 +1,4 @@
-"""A resumed run keeps the frozen parts in its pipeline/, whatever `parts` names."""
+"""A resumed run loads its frozen parts from its own pipeline/ folder, regardless of `parts`."""
 
 from common.config import Config
 from common.run import Run
@@ -8,8 +8,10 @@ from ..weights import has_same_weights, part_file, parts_in
 
 
 def keep_options(cfg: Config, run: Run) -> None:
-    """Give `cfg.parts` the run's own values where others are not loaded, so that config.yaml names
-    what is in use. Other weights for the run in the same workspace are left for `Run` to refuse.
+    """Resets entries of `cfg.parts` that will not be loaded to the resumed run's stored values.
+
+    config.yaml then names the weights that are actually in use. If a run in the same workspace is
+    given different weights, the entry is left unchanged, so that `Run` raises an error.
     """
     if not (run.resumed_folder and run.saved):
         return

@@ -1,4 +1,4 @@
-"""What runs of earlier versions need to resume with the same command."""
+"""Backward compatibility: lets runs of earlier versions resume with the same command."""
 
 from collections.abc import Callable
 
@@ -11,8 +11,10 @@ _LAST = f"{_BEST}/checkpoint/latest.pt"
 
 
 def keep_init(cfg: Config) -> bool:
-    """A second stage that began with the first one's best weights keeps them as its `init`. Returns
-    whether it is one. This has to precede `Run`, or a repeated `checkpoint=none` would start over.
+    """Keeps `init` for a resumed second-stage run that began from the first stage's best weights.
+
+    Returns whether this is such a run. Call it before creating `Run`, or repeating a command with
+    `checkpoint=none` would restart the run.
     """
     if cfg.init != _LAST or "init" in cfg.typed:
         return False

@@ -14,11 +14,11 @@ class Registered(NamedTuple):  # an image with a pose
     name: str
     camera: int
     world_to_camera: np.ndarray  # (4, 4)
-    points: np.ndarray  # (n,) ids of the points that it sees
+    points: np.ndarray  # (n,) ids of the 3-D points observed in the image
 
 
 def read_cameras(folder: Path) -> dict[int, tuple]:
-    """{number: (model, width, height, parameters)}."""
+    """Returns {camera id: (model, width, height, parameters)} from cameras.txt."""
     cameras = {}
     for line in filter(None, lines_of(folder / "cameras.txt")):
         number, model, width, height, *parameters = line.split()
@@ -43,14 +43,14 @@ def lines_of(path: Path) -> list[str]:
 
 
 def image_lines(path: Path) -> list[tuple[str, str]]:
-    """The two lines of each image in images.txt, its camera and its key points, perhaps none."""
+    """Returns (pose line, keypoint line) for each image in images.txt. The second may be empty."""
     lines = lines_of(path)
     pairs = zip_longest(lines[::2], lines[1::2], fillvalue="")
     return [(camera, points) for camera, points in pairs if camera]
 
 
 def make_pose(t: Any, quaternion: Any) -> np.ndarray:
-    """A pose (4, 4) of a translation and x, y, z, w."""
+    """Returns the pose (4, 4) for a translation `t` and a quaternion (x, y, z, w)."""
     pose = np.eye(4)
     pose[:3, :3] = Rotation.from_quat(quaternion).as_matrix()
     pose[:3, 3] = t

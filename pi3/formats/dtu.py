@@ -21,7 +21,7 @@ FILES = ("images/{}.jpg", "depths/{}.npy", "binary_masks/{}.png", "cams/{}_cam.t
 
 
 class DTU(ListedFrames):
-    """Objects on a table. Lengths stay millimetres. Depth counts inside the eroded mask."""
+    """DTU's tabletop objects. Lengths stay in millimetres. Depth is 0 outside the eroded mask."""
 
     sought = "DTU scan with cams/ and binary_masks/"
     metres = False
@@ -42,7 +42,8 @@ class DTU(ListedFrames):
         mask = cv2.resize(mask, size, interpolation=cv2.INTER_NEAREST)
         mask = cv2.erode(mask, np.ones((10, 10), np.uint8))
         image = read_image(image_file, oriented=False)
-        image = cv2.resize(image, size, interpolation=cv2.INTER_AREA)  # the camera is the depth's
+        # The intrinsics refer to the size of the depth map
+        image = cv2.resize(image, size, interpolation=cv2.INTER_AREA)
         return Frame(image, depth * mask, *read_cam(camera))
 
 

@@ -1,16 +1,18 @@
-"""Do the poses of a sequence without depth fit its images? A point of one view must appear in
-another on the epipolar line, and on that part of it which lies in front of both cameras.
+"""Checks the poses of a sequence without depth against its images.
+
+The match of a point in another view must lie on the part of its epipolar line that is in front of
+both cameras.
 """
 
 import numpy as np
 
 from common.sets.consistency import Frames, Match
 
-NEAR = 0.01  # of the image's width: how far from that line a point may be
+NEAR = 0.01  # largest distance of an inlier from the epipolar line, in image widths
 
 
 def misses(frames: Frames, match: Match) -> np.ndarray:
-    """Distances (n,), in image widths, from each matched point to where the poses allow it."""
+    """Returns each match's distance (n,), in image widths, to its valid epipolar segment."""
     first = frames(match.a)
     second = frames(match.b)
     motion = np.linalg.inv(second.pose) @ first.pose
@@ -27,10 +29,10 @@ def misses(frames: Frames, match: Match) -> np.ndarray:
 
 
 def rays(pixels: np.ndarray, intrinsics: np.ndarray) -> np.ndarray:
-    """Directions (n, 3) with z = 1 of pixels (n, 2)."""
+    """Returns the ray directions (n, 3), with z = 1, through `pixels` (n, 2)."""
     return np.column_stack([pixels, np.ones(len(pixels))]) @ np.linalg.inv(intrinsics).T
 
 
 def agreeing(frames: Frames, matches: list[Match]) -> float:
-    """The share of the matched points that fit the poses."""
+    """Returns the fraction of matched points that are epipolar inliers."""
     return float(np.mean(np.concatenate([misses(frames, match) for match in matches]) < NEAR))

@@ -21,8 +21,10 @@ MODEL = "dslr_calibration_jpg"
 
 
 class ETH3D(ListedFrames):
-    """Photographs in the order of their names, with depth in metres from a laser. As in the
-    published evaluation, only the radial distortion is removed, and the intrinsics are kept.
+    """ETH3D's photos, sorted by name, with laser-scanned depth in metres.
+
+    As in the published evaluation, only the radial distortion is removed and the intrinsics are
+    kept.
     """
 
     sought = f"ETH3D scene with {MODEL}/"
@@ -52,7 +54,7 @@ class ETH3D(ListedFrames):
 
 
 def views_of(folder: Path) -> list[Registered]:
-    """The images of a scene, by name."""
+    """Returns the registered images of a scene, sorted by name."""
     return _views_in(folder / MODEL / "images.txt")
 
 
@@ -65,8 +67,9 @@ def _views_in(path: Path) -> list[Registered]:
 def undistort(
     image: np.ndarray, depth: np.ndarray, K: np.ndarray, radial: np.ndarray
 ) -> tuple[np.ndarray, np.ndarray]:
-    """An image (H, W, 3) and its depth (H, W) of a fisheye camera, for a pinhole camera with the
-    same K. Each known depth moves to its nearest new pixel; the others are 0.
+    """Undistorts a fisheye image (H, W, 3) and its depth (H, W), keeping the intrinsics `K`.
+
+    Each known depth moves to the nearest output pixel. All other pixels get depth 0.
     """
     height, width = depth.shape
     maps = cv2.fisheye.initUndistortRectifyMap(K, radial, np.eye(3), K, (width, height), cv2.CV_32F)

@@ -19,7 +19,7 @@ from common.sets.rgbd import Frame
 
 from . import sampling
 
-# From OpenCV's camera (x right, y down, z forward) to those of others, (4, 4)
+# (4, 4) transforms from OpenCV's camera axes (x right, y down, z forward) to other conventions
 FLIPPED = np.diag([1.0, -1, -1, 1])
 TURNED = np.eye(4)[[2, 0, 1, 3]]
 AXES = {
@@ -29,11 +29,11 @@ AXES = {
     "ros": FLIPPED @ TURNED,  # forward, left, up
 }
 DIRECTIONS = ("camera_to_world", "world_to_camera")
-SKEW = 0.01  # as a share of fx: training ignores it, which does no harm up to this much
+SKEW = 0.01  # largest harmless skew, as a fraction of fx; training ignores skew
 
 
 def to_opencv(pose: np.ndarray, direction: str, axes: str) -> np.ndarray:
-    """A pose (4, 4) of this direction and these camera axes as camera-to-world in OpenCV's."""
+    """Converts a pose (4, 4) given in `direction` and `axes` to camera-to-world in OpenCV axes."""
     return (np.linalg.inv(pose) if direction == "world_to_camera" else pose) @ AXES[axes]
 
 
@@ -44,7 +44,7 @@ def from_opencv(pose: np.ndarray, direction: str, axes: str) -> np.ndarray:
 
 
 def check_form(depth_scale: float, poses: str, axes: str) -> None:
-    """ValueError for a unit of depth or a convention of poses that does not exist."""
+    """Raises ValueError if the depth scale, the pose direction or the axes are invalid."""
     if poses not in DIRECTIONS:
         raise ValueError(f"poses is {poses!r}, it must be {' or '.join(DIRECTIONS)}")
     if axes not in AXES:
@@ -53,7 +53,7 @@ def check_form(depth_scale: float, poses: str, axes: str) -> None:
 
 
 def is_sequence(folder: Path) -> bool:
-    """Whether a folder has color/, or poses beside images in a folder of another usual name."""
+    """Whether `folder` has color/, or has pose/ and an image folder with another common name."""
     if storage.is_dir(folder / "color"):
         return True
     return storage.is_dir(folder / "pose") and part_of(folder, COLOUR) is not None
@@ -68,24 +68,30 @@ def read_files(
     half_pixel: bool = False,
     camera_name: str | None = None,
 ) -> Frame:
-    """One of `RGBDFolder.frames_in`, with depth and pose as they are stored."""
+    """Reads a frame listed by `RGBDFolder.frames_in`, leaving depth unit and pose as stored."""
     photo = folder / image_name
     camera = camera_of(folder, photo.stem, None, half_pixel, photo, camera_name)
     if camera.depth_scale not in (None, depth_scale):
         remedy = f"set depth_scale to {camera.depth_scale:g}"
         raise ValueError(f"{folder}/camera.json specifies a different depth unit: {remedy}")
     image, depth, K = read_frame(photo, folder / depth_name if depth_name else None, camera)
-    if depth.shape != image.shape[:2] and has_aspect(image, depth.shape[::-1]):  # of phones
+    # Phones store depth at a different resolution than the image
+    if depth.shape != image.shape[:2] and has_aspect(image, depth.shape[::-1]):
         depth = fit_depth(depth, image.shape)
     return Frame(image, depth, K, read_pose(folder / "pose" / f"{name}.txt"))
 
 
 class RGBDFolder(sampling.Reader):
-    """Your own sequences. `root` is one or holds some. depth_scale: units a metre of depth in whole
-    numbers; pose_scale: of the poses. These are `poses`, camera_to_world or world_to_camera, with
-    these `axes`, see AXES. half_pixel: the first pixel's centre is (0.5, 0.5) in the intrinsics, as
-    in COLMAP, not (0, 0). camera: its name, where the camera file describes several. Frames without
-    depth or a finite pose are left out, but a sequence without a folder depth/ has poses alone.
+    """Reader for your own sequences. `root` is a sequence or a folder of sequences.
+
+    depth_scale: units per metre of integer depth maps. pose_scale: units per metre of the poses.
+    poses: camera_to_world or world_to_camera. axes: the camera axes of the poses, see AXES.
+    half_pixel: the intrinsics put the first pixel's centre at (0.5, 0.5), as COLMAP does, rather
+        than at (0, 0).
+    camera: the name of the camera, if the camera file describes several.
+
+    Frames without depth or without a finite pose are skipped. A sequence that has no depth/ folder
+    is kept, with poses as its only labels.
     """
 
     sought = (
@@ -124,12 +130,14 @@ class RGBDFolder(sampling.Reader):
             folders = [self.root]
         lines, watched = self.look_into(folders, "color", "depth", "pose")
         parts = InScenes(folder / name for folder in folders for name in list_folders(folder))
-        others = sorted(set(inner) - set(folders))  # which may become sequences
+        others = sorted(set(inner) - set(folders))  # watched because they may become sequences
         return lines, [*watched, parts, *others]
 
     def frames_in(self, folder: Path) -> tuple[list[tuple[str, str, str]], list[str]]:
-        """(image, depth, name of the pose) of the frames with a finite pose, in the order of their
-        numbers. The paths are relative to the folder.
+        """Returns (image, depth, pose name) for each usable frame, and why others were skipped.
+
+        A usable frame has a finite pose. Frames are in numerical order, and paths are relative to
+        `folder`.
         """
         pairs = list_pairs(folder)
         poses_alone = part_of(folder, DEPTH) is None
@@ -153,7 +161,7 @@ class RGBDFolder(sampling.Reader):
         return [[f"{folder}/{name}" for name in names if name] for names in frames]
 
     def has_depth(self, item: int) -> bool:
-        return all(depth for _, depth, _ in self.usable(item)[:1])  # all have it, or none
+        return all(depth for _, depth, _ in self.usable(item)[:1])  # all frames have depth, or none
 
     def frame(self, item: int, number: int) -> Frame:
         folder = self.sequences[item]
@@ -165,7 +173,7 @@ class RGBDFolder(sampling.Reader):
         return frame._replace(pose=pose)
 
     def is_stretched(self, item: int) -> bool:
-        """Whether depth has another unit in each frame, by a few that can be read."""
+        """Whether depth is rescaled per frame to its full range, judging by a few readable maps."""
         folder = self.sequences[item]
         maps = some_stored([folder / depth for _, depth, _ in self.usable(item) if depth])
         return bool(maps) and all(map(is_stretched, maps))

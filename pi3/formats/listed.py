@@ -1,4 +1,4 @@
-"""What the readers of the benchmarks' data sets share: each frame is a list of files."""
+"""Base class and helpers for the readers of benchmark data sets, whose frames are file lists."""
 
 import os
 from bisect import bisect_left
@@ -15,8 +15,10 @@ from . import sampling
 
 
 class ListedFrames(sampling.Reader):
-    """Sequences whose frames are numbered from 0. One that lacks a file is left out, and so is a
-    sequence with fewer than `fewest` others. A subclass has
+    """Base class for sequences whose frames are numbered from 0.
+
+    Frames with a missing file are skipped, and so are sequences with fewer than `fewest` usable
+    frames. A subclass implements
 
     folders()             the sequences
     files_in(folder)      the files of each frame of a sequence
@@ -43,7 +45,7 @@ class ListedFrames(sampling.Reader):
         return []
 
     def subfolders(self, *parts: str) -> list[Path]:
-        """The folders in the root, or in this folder below it."""
+        """Returns the subfolders of the root, or of root/`parts`."""
         above = self.root.joinpath(*parts)
         return [above / name for name in storage.list_folders(above)]
 
@@ -55,7 +57,7 @@ class ListedFrames(sampling.Reader):
         return lines, [*watched, *self.split_lists(), parts]
 
     def frames_in(self, folder: Path) -> tuple[list, list[str]]:
-        """(number, names of its files) of the usable frames, and what the others lack."""
+        """Returns (number, file names) of each usable frame, and a message for each other frame."""
         usable = []
         faults = []
         for number, files in enumerate(self.files_in(folder)):
@@ -83,7 +85,7 @@ class ListedFrames(sampling.Reader):
 
 
 def vga_camera(focal: float, width: int) -> np.ndarray:
-    """The intrinsics of images of 640 x 480 with the centre (320, 240), or of resized copies."""
+    """Returns intrinsics for 640 x 480 images, principal point (320, 240), scaled to `width`."""
     scale = width / 640
     return pinhole(focal * scale, focal * scale, 320 * scale, 240 * scale)
 

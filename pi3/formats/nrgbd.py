@@ -22,7 +22,7 @@ class NRGBD(ListedFrames):
     """Rendered rooms; depth in millimetres, valid up to 10 m; poses in OpenGL's axes."""
 
     sought = "NRGBD scene with images/img0.png"
-    z_far = 10.0005  # 10,000 mm are valid
+    z_far = 10.0005  # just above 10 m, so that exactly 10,000 mm is valid
 
     def folders(self) -> list[Path]:
         return [scene for scene in self.subfolders() if storage.is_file(scene / "images/img0.png")]

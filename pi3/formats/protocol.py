@@ -1,4 +1,4 @@
-"""The frames that Pi3's published evaluation takes, and how it resizes them.
+"""Frame selection and resizing as in Pi3's published evaluation.
 
 configs/benchmarks.yaml has the values for each benchmark.
 """
@@ -22,11 +22,11 @@ from ..nets.geometry import nearest, scale_intrinsics
 from ..readers import Reader, open_reader
 from .listed import without_depth
 
-SEED = 42  # of the one generator that draws the views of all sequences
+SEED = 42  # seeds the single generator that samples the views of all sequences
 
 
 def open_benchmark(benchmark: Benchmark) -> Reader:
-    """The reader of a benchmark's data. ValueError for options that its data cannot serve."""
+    """Opens the reader of a benchmark. Raises ValueError for options that it does not support."""
     args = benchmark.args
     protocol = benchmark.protocol
     if args.kind != protocol.options.kind:
@@ -41,7 +41,7 @@ def open_benchmark(benchmark: Benchmark) -> Reader:
 
 
 def list_sequences(benchmark: Benchmark, reader: Reader) -> list[int]:
-    """The items of a reader that belong to a benchmark, in its order."""
+    """Returns the indices of the reader's sequences that are in the benchmark, in its order."""
     protocol = benchmark.protocol
     folders = reader.sequences
     items = [i for i in range(len(reader)) if re.fullmatch(protocol.sequences, folders[i].name)]
@@ -56,7 +56,7 @@ def list_sequences(benchmark: Benchmark, reader: Reader) -> list[int]:
 
 
 def choose_frames(benchmark: Benchmark, reader: Reader) -> dict[int, list[int]]:
-    """{item: its frames} of the sequences to score. Says what the download lacks."""
+    """Returns {sequence index: frame numbers} to evaluate. Warns if the download is incomplete."""
     args = benchmark.args
     protocol = benchmark.protocol
     rng = np.random.RandomState(SEED)
@@ -66,7 +66,8 @@ def choose_frames(benchmark: Benchmark, reader: Reader) -> dict[int, list[int]]:
         every = reader.every_frame(item)[protocol.first :]
         if len(every) < args.min_frames:
             continue
-        if "pose" in args.metrics:  # also for missing sequences, so that the others keep their draw
+        # Sample for missing sequences too, so that the others get the same random views
+        if "pose" in args.metrics:
             frames = rng.permutation(every)[: args.views].tolist()
         else:
             frames = every[:: args.stride][: args.max_frames]
@@ -92,9 +93,11 @@ def choose_frames(benchmark: Benchmark, reader: Reader) -> dict[int, list[int]]:
 def read_views(
     reader: Reader, item: int, frames: list[int], args: Namespace
 ) -> tuple[dict[str, np.ndarray], list[np.ndarray]]:
-    """Frames in the size of the first: "images" (N, H, W, 3) float32 from 0 to 255, "depth" (N, H,
-    W), "intrinsics" (N, 3, 3) and "poses" (N, 4, 4); and the depth in the files' size, if that is
-    scored. Depth and intrinsics are read only where the command line needs them.
+    """Reads `frames`, all resized like the first one. Returns (scene, depth maps).
+
+    scene: "images" (N, H, W, 3) float32 in 0..255, "depth" (N, H, W), "intrinsics" (N, 3, 3) and
+    "poses" (N, 4, 4). The depth maps have their original size, and the list is empty unless depth
+    is evaluated. Depth and intrinsics are read only if `args` needs them.
     """
     with_depth = {"points", "depth"} & set(args.metrics) or args.conditions or args.pictures
     views = []
@@ -111,7 +114,7 @@ def read_views(
             width = args.width or source[0]
             size = size_at(source, width)
         columns, rows = map(nearest, source, size)
-        factor = float(np.divide(size, source).max())  # one for both axes, as published
+        factor = float(np.divide(size, source).max())  # same factor for both axes, as published
         view = {
             "images": resize_twice(frame.image, width, size),
             "depth": depth[rows[:, None], columns],
@@ -126,13 +129,16 @@ def read_views(
 
 
 def size_at(source: tuple[int, ...], width: int) -> tuple[int, int]:
-    """(width, height) in whole patches; the height is that of `width` before it is cut."""
+    """Returns the size (width, height) for scaling `source` to `width`, in multiples of PATCH.
+
+    The height is computed from `width` before that is rounded down.
+    """
     rows = round(source[1] * width / source[0] / PATCH)
     return max(1, width // PATCH) * PATCH, max(1, rows) * PATCH
 
 
 def resize_twice(image: np.ndarray, width: int, size: tuple[int, int]) -> np.ndarray:
-    """An image by Lanczos to `width`, then bilinearly to (width, height) `size`, as float32."""
+    """Resizes to `width` by Lanczos, then bilinearly to `size` (width, height). Returns float32."""
     image = np.array(Image.fromarray(image).resize((width, size[1]), Image.Resampling.LANCZOS))
     batch = torch.from_numpy(image).movedim(-1, 0)[None].float()
     batch = F.interpolate(batch, size[::-1], mode="bilinear", antialias=True)

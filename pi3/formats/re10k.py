@@ -1,5 +1,6 @@
-"""RealEstate10K: the cameras in {train,test}/SEQUENCE.txt, and the frames that were taken from its
-video in SEQUENCE/images/0000.png, one for each line. There is no depth.
+"""RealEstate10K: cameras in {train,test}/SEQUENCE.txt, frames in SEQUENCE/images/0000.png.
+
+There is one extracted video frame for each camera line, and no depth.
 """
 
 from pathlib import Path
@@ -18,7 +19,7 @@ from .listed import ListedFrames, without_depth
 
 
 class RealEstate10K(ListedFrames):
-    """Videos of houses, with poses in a unit of their own."""
+    """Videos of houses, with poses at an arbitrary scale."""
 
     sought = "RealEstate10K camera file (train/SEQUENCE.txt or test/SEQUENCE.txt)"
     has_normals = False
@@ -39,7 +40,7 @@ class RealEstate10K(ListedFrames):
     def files_in(self, folder: Path) -> list[list[Path]]:
         count = len(camera_lines(self.camera_file(folder)))
         images = list_frames(folder / "images")
-        if len(images) != count:  # some are missing, so only their numbers tell which is which
+        if len(images) != count:  # frames are missing, so match them to cameras by file number
             images = [folder / "images" / f"{i:04d}.png" for i in range(count)]
         return [[image] for image in images]
 
@@ -50,12 +51,12 @@ class RealEstate10K(ListedFrames):
         with blame(path, f"no camera for frame {number}"):
             numbers = np.array(camera_lines(path)[number].split(), float)
             world_to_camera = np.vstack([numbers[7:].reshape(3, 4), [0, 0, 0, 1]])
-        fx, fy, cx, cy = numbers[1:5]  # as parts of the width and height, from the corner
+        fx, fy, cx, cy = numbers[1:5]  # normalized by the image size, origin at the image corner
         intrinsics = pinhole(fx * width, fy * height, cx * width - 0.5, cy * height - 0.5)
         return without_depth(image, intrinsics, np.linalg.inv(world_to_camera))
 
 
 @until_changed
 def camera_lines(path: Path) -> list[str]:
-    """A line for each frame; the first of the file is the address of the video."""
+    """Returns the camera line of each frame, skipping the first line, which is the video's URL."""
     return storage.read_text(path).strip().splitlines()[1:]

@@ -1,6 +1,6 @@
 """7-Scenes: SCENE/seq-01/frame-000000.{color.png,depth.png,pose.txt}, SCENE/{Train,Test}Split.txt.
 
-The depth is that of a second camera, and is registered to the images as it is read.
+The depth comes from a separate camera, and is registered to the colour images when it is read.
 """
 
 import re
@@ -29,13 +29,14 @@ UNKNOWN = 65535
 
 
 class SevenScenes(ListedFrames):
-    """Rooms filmed with a Kinect; depth in millimetres, valid up to 10 m. overflow: register
-    unknown pixels too, as the published evaluation does: some of them wrap around to a few
-    centimetres, which then count as ground truth.
+    """Rooms filmed with a Kinect; depth in millimetres, valid up to 10 m.
+
+    overflow: also register pixels of unknown depth (65535), as the published evaluation does. Some
+    of them wrap around to a few centimetres and then count as ground truth.
     """
 
     sought = "7-Scenes scene with TrainSplit.txt and TestSplit.txt"
-    z_far = 10.0005  # 10,000 mm are valid
+    z_far = 10.0005  # just above 10 m, so that exactly 10,000 mm is valid
     has_normals = False
 
     def __init__(
@@ -72,7 +73,7 @@ class SevenScenes(ListedFrames):
 
 
 def register(stored: np.ndarray) -> np.ndarray:
-    """Millimetres (H, W) of the depth camera as the colour camera sees them, uint16, 0 if none."""
+    """Reprojects depth (H, W) into the colour camera. Returns uint16 millimetres, 0 if unknown."""
     height, width = stored.shape
     rows, columns = np.nonzero(stored)
     pixels = np.stack([columns + 0.5, rows + 0.5, np.ones(len(rows))])

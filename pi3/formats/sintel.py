@@ -17,7 +17,7 @@ TAG = struct.pack("<f", 202021.25)  # the start of .dpt and .cam files
 
 
 class Sintel(ListedFrames):
-    """The final pass. `root` is training/ or holds it. Depth from 80 m on, the sky, is not used."""
+    """Sintel's final pass. `root` is training/ or its parent. Depth >= 80 m (sky) is ignored."""
 
     sought = "Sintel sequence training/final/NAME"
     z_far = 80.0

@@ -25,11 +25,11 @@ FREIBURG = {
     "2": ((520.9, 521.0, 325.1, 249.7), (0.2312, -0.7849, -0.0033, -0.0001, 0.9172)),
     "3": ((535.4, 539.2, 320.1, 247.6), (0.0, 0.0, 0.0, 0.0, 0.0)),
 }
-LIMIT = 0.02  # seconds between an image and its pose
+LIMIT = 0.02  # largest time difference between an image and its pose, in seconds
 
 
 class TUM(ListedFrames):
-    """The sequences of the third camera, which has no distortion: the images that have a pose."""
+    """The freiburg3 sequences, whose camera has no distortion. Uses only images with a pose."""
 
     sought = "TUM sequence rgbd_dataset_freiburg3_NAME with groundtruth.txt"
 
@@ -55,7 +55,7 @@ def _listings(folder: Path) -> list[Path]:
 
 @partial(until_changed, files=_listings, size=16)
 def posed_images(folder: Path) -> list[tuple[Path, np.ndarray]]:
-    """(image, its row of groundtruth.txt: time, tx ty tz, qx qy qz qw), in the order of time."""
+    """Returns (image, groundtruth.txt row) pairs by time. A row is time, tx ty tz, qx qy qz qw."""
     rows = read_table(folder / "groundtruth.txt", 8)
     with blame(folder, "images must be named by their time in seconds"):
         images = {float(image.stem): image for image in list_images(folder)}
@@ -65,7 +65,10 @@ def posed_images(folder: Path) -> list[tuple[Path, np.ndarray]]:
 
 
 def list_images(folder: Path) -> list[Path]:
-    """Those that rgb.txt names, so that a missing file is noticed; without it, those in rgb/."""
+    """Returns the images listed in rgb.txt, or all images in rgb/ if there is no such file.
+
+    Using rgb.txt ensures that a missing image is noticed.
+    """
     if not storage.is_file(folder / "rgb.txt"):
         return list_frames(folder / "rgb")
     lines = storage.read_text(folder / "rgb.txt").splitlines()
@@ -73,7 +76,10 @@ def list_images(folder: Path) -> list[Path]:
 
 
 def associate(first: np.ndarray, second: np.ndarray) -> dict[int, int]:
-    """{index in first: index in second} of times within LIMIT: one to one, the closest first."""
+    """Matches timestamps one to one, closest pairs first, if they are less than LIMIT apart.
+
+    Returns {index in `first`: index in `second`}.
+    """
     order = np.argsort(second)
     windows = np.searchsorted(second[order], first[:, None] + [-2 * LIMIT, 2 * LIMIT])
     near = [(i, j) for i, (low, high) in enumerate(windows) for j in order[low:high].tolist()]

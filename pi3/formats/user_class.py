@@ -1,16 +1,24 @@
-"""Your own data set class, FILE.py:NAME. An item is a sequence of frames: a list, or any object
-with a length that reads a frame when it is indexed. A frame is a dict:
+"""Reader for your own data set class, FILE.py:NAME.
+
+An item is a sequence of frames: a list, or any object that has a length and returns a frame when
+indexed. A frame is a dict:
 
 image        (H, W, 3) RGB in 0..255; frames may differ in size
 depth        (H, W) metres, or whole numbers in the unit of `depth_scale`; 0, negative, NaN: unknown
 intrinsics   (3, 3) or fx fy cx cy, in pixels whose centres are at whole numbers
 pose         (4, 4) or (3, 4), camera to world, OpenCV's axes
 
-Optional are `valid_mask` or `mask` (H, W), false where the depth is not to be used; `sky` (H, W),
-where the confidence learns 0; and three flags, the same in all frames of a sequence, which are true
-by default: `has_depth` (false: no depth is needed, and the cameras alone are trained),
-`has_normals`, and `is_metric` or `in_metres`. All other keys go into the batch, those of the
-image's size cropped like it. A frame whose pose is not finite is left out.
+Optional keys:
+
+valid_mask   (H, W), false where the depth is to be ignored. Alias: `mask`
+sky          (H, W), true where the confidence is trained towards 0
+has_depth    if false, `depth` is not needed and only the cameras are trained
+has_normals  whether the depth is used to supervise normals
+is_metric    whether the depth is in metres. Alias: `in_metres`
+
+The last three flags default to true and must be the same in all frames of a sequence. All other
+keys go into the batch, and arrays of the image's size are cropped like the image. Frames whose
+pose is not finite are skipped.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -34,23 +42,25 @@ from .samples import BATCH_KEYS
 _FLAGS = ("has_depth", "has_normals", "in_metres")
 _OFTEN_MISNAMED = ("valid_mask", "is_metric", "sky", "intrinsics")
 _FAR = 500  # metres: a larger median depth suggests another unit
-_UNSET = {"mask_bg": "rand", "frame_window": 80}  # options for files whose default is not null
+_UNSET = {"mask_bg": "rand", "frame_window": 80}  # non-null defaults of options for file readers
 
 
 class LostPose(ValueError):
-    """The pose of a frame is not finite, as where tracking failed. Other frames remain usable."""
+    """A frame's pose is not finite, e.g. because tracking failed. Other frames remain usable."""
 
 
 class LabelledFrame(Frame):
-    """A frame with further keys."""
+    """A frame with the user's extra keys."""
 
     maps: dict[str, np.ndarray]  # (H, W, ...)
     others: dict[str, Any]
 
 
 class UserClass(sampling.Reader):
-    """The sequences of FILE.py:NAME. kind: its section of the config, for messages. The other
-    arguments are those of `RGBDFolder`; any that only files have is refused if it is set.
+    """Reader for the sequences of FILE.py:NAME.
+
+    kind: the config section, for messages. The other arguments are as in `RGBDFolder`. Raises
+    ValueError if an option that applies only to files is set.
     """
 
     choose = staticmethod(sampling.video_frames)
@@ -83,10 +93,10 @@ class UserClass(sampling.Reader):
         self.root = Path(root)
         self.left_out = ""
         self.source = UserSet(root)
-        self.indices: Sequence[int] = range(len(self.source))  # the user's, of each sequence
-        self._flags: tuple[int, dict[str, bool]] = (-1, {})  # of the last frame, and its item
-        self._lengths: dict[int, int] = {}  # of the probed sequences, by the user's index
-        self.probed = self.source.probe(self._probe, _OFTEN_MISNAMED)  # the flags of each
+        self.indices: Sequence[int] = range(len(self.source))  # indices into the user's data set
+        self._flags: tuple[int, dict[str, bool]] = (-1, {})  # (item, flags) of the last frame read
+        self._lengths: dict[int, int] = {}  # {user's index: frame count} of the probed sequences
+        self.probed = self.source.probe(self._probe, _OFTEN_MISNAMED)  # flags per probed sequence
 
     def _probe(self, item: int) -> dict[str, bool]:
         count = self.source.frame_count(item)
@@ -140,7 +150,7 @@ class UserClass(sampling.Reader):
                 _pose_of(*self.source.frames(self.indices[item], [number]))
             except LostPose:
                 continue
-            except ValueError:  # it is reported when the frame is used
+            except ValueError:  # other errors are reported when the frame is used
                 pass
             yield number
 
@@ -149,7 +159,7 @@ class UserClass(sampling.Reader):
         return sampling.without_repeats(frames, usable) if self.source.mode == "varied" else frames
 
     def likely_lengths(self) -> list[int]:
-        """The frames of each sequence, without reading any more: as the probed ones suggest."""
+        """Returns each sequence's frame count, using the median of the probed ones if unknown."""
         usual = median_low(self._lengths.values())
         return [self._lengths.get(index, usual) for index in self.indices]
 
@@ -157,7 +167,7 @@ class UserClass(sampling.Reader):
         return self._flag(item, "has_depth")
 
     def depth_flags(self) -> list[bool]:
-        """Only of the probed sequences."""
+        """Returns `has_depth` for the probed sequences only."""
         return [flags["has_depth"] for flags in self.probed]
 
     def with_normals(self, item: int) -> bool:
@@ -199,7 +209,7 @@ class UserClass(sampling.Reader):
 
 
 class _Places:
-    """What messages call each sequence, made when it is asked for."""
+    """A lazy list of the sequences' locations, for messages."""
 
     def __init__(self, source: UserSet, indices: Sequence[int]) -> None:
         self._source = source
@@ -213,7 +223,7 @@ class _Places:
 
 
 def check_same_keys(where: object, frames: Sequence[dict[str, Any]]) -> None:
-    """Mistake if some frames of a sequence have a key that others lack."""
+    """Raises `Mistake` if some frames of a sequence have a key that others lack."""
     for frame in frames:
         for key in sorted(frame.keys() ^ frames[0].keys()):
             remedy = "fill it there with a value that the loss ignores"
@@ -232,7 +242,7 @@ def _flags_of(values: Item) -> dict[str, bool]:
 
 
 def _depth_of(values: Item, has_depth: bool) -> np.ndarray:
-    """Depth in its own type, as that says what the unit is."""
+    """Returns the masked depth in its original dtype, because the dtype determines the unit."""
     stored = values.value("depth")
     size = (values.sizes["H"], values.sizes["W"])
     depth = np.zeros(size, np.float32)

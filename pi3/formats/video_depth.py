@@ -1,4 +1,4 @@
-"""Bonn and KITTI as the benchmark of video depth reads them: images and depth, without cameras."""
+"""Bonn and KITTI readers for the video depth benchmark: images and depth, without cameras."""
 
 from pathlib import Path
 
@@ -13,7 +13,7 @@ from .listed import ListedFrames
 
 
 class DepthVideos(ListedFrames):
-    """Frames of an image and a 16-bit depth map. Intrinsics and pose are placeholders."""
+    """Each frame is an image and a 16-bit depth map. Intrinsics and pose are placeholders."""
 
     def frame(self, item: int, number: int) -> Frame:
         image, depth = self.files(item, number)
@@ -21,7 +21,10 @@ class DepthVideos(ListedFrames):
 
 
 class Bonn(DepthVideos):
-    """rgbd_bonn_NAME/{rgb,depth}/TIME.png, perhaps in rgbd_bonn_dataset/; paired by position."""
+    """Bonn: rgbd_bonn_NAME/{rgb,depth}/TIME.png, optionally inside rgbd_bonn_dataset/.
+
+    Images and depth maps are paired by their index in sorted order.
+    """
 
     sought = "sequence rgbd_bonn_NAME"
     depth_scale = 5000.0

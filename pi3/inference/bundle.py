@@ -1,8 +1,10 @@
-"""Bundle adjustment, for refine.py: cameras, the scale of each view's depth, the focal lengths and
-the places of points are changed until each point is seen where it was found. The network's depth
-gives the points their first places and a weak pull back to them.
+"""Bundle adjustment for refine.py.
 
-Poses are world-to-camera here. N views, n sights of P points.
+Minimizes the reprojection error over the poses, each view's depth scale, the focal lengths and the
+3-D points. The network's depth initializes the points and acts as a weak prior on them.
+
+Poses are world-to-camera here. There are N views, P points and n observations ("sights").
+A "lens" is fx, fy, cx, cy: see lenses.py.
 """
 
 from typing import NamedTuple
@@ -15,30 +17,32 @@ from tqdm import tqdm
 
 from .lenses import medians
 
-# Expected errors: of SIFT's places in pixels; of the network's depth within a view, of a view's
-# scale and of the focal length as shares of them.
+# Expected errors. PIXEL_ERROR is for SIFT keypoints, in pixels. The others are relative errors: of
+# the network's depth within a view, of a view's depth scale, and of the focal length.
 PIXEL_ERROR = 0.5
 DEPTH_ERROR = 0.5
 SCALE_ERROR = 0.1
 FOCAL_ERROR = 0.02
-OTHER_FOCAL_ERROR = 0.5  # of further cameras: given the first, the matches determine theirs
+OTHER_FOCAL_ERROR = 0.5  # for the other cameras: given the first focal length, matches fix theirs
 
-DEPTH_PIXELS = 15.0  # how far off the network's depth may place points in an image
-_FIRST_VIEWS = 10  # get 10 steps as they join, later ones 2: half the time, 0.1 points less AUC
-# Points that this share of the views see go into a dense matrix, which is then at most four times
-# the size of a sparse one. A step on 30 views of a room takes 0.08 s; with CSR alone, 0.2 s.
+DEPTH_PIXELS = 15.0  # PnP inlier threshold in pixels, for points from the network's depth
+# The first views get 10 optimizer steps when they are added, later views only 2. This halves the
+# time and costs 0.1 points of AUC.
+_FIRST_VIEWS = 10
+# Points seen by at least this fraction of the views go into a dense matrix, at most four times the
+# size of a sparse one. A step on 30 views of a room takes 0.08 s; with CSR alone, 0.2 s.
 _DENSE_SHARE = 0.25
 
 
 class Cameras(NamedTuple):
     rotation: np.ndarray  # (N, 3, 3)
-    place: np.ndarray  # (N, 3)
-    scale: np.ndarray  # (N,), of the depth
+    place: np.ndarray  # (N, 3), translation
+    scale: np.ndarray  # (N,), factor on the network's depth
     focal: float | np.ndarray  # in pixels: the same in all views, or (C,) for C cameras
-    camera: np.ndarray | None = None  # (N,), which of these has taken each view
+    camera: np.ndarray | None = None  # (N,), camera index of each view
     stretch: float | np.ndarray = 1.0  # (N, 2), fx and fy as multiples of the focal length
-    centre: float | np.ndarray = 0.0  # (N, 2), the principal point, from the middle of the image
-    focal_error: float | np.ndarray = FOCAL_ERROR  # expected of the first camera, or (C,) of all
+    centre: float | np.ndarray = 0.0  # (N, 2), the principal point, relative to the image centre
+    focal_error: float | np.ndarray = FOCAL_ERROR  # expected error: first camera's, or (C,) for all
     depth_error: float = DEPTH_ERROR
 
     def _cameras(self) -> np.ndarray:
@@ -54,7 +58,7 @@ class Cameras(NamedTuple):
         return np.c_[self._focals()[:, None] * np.ones(2) * self.stretch, centre]
 
     def with_lenses(self, lenses: np.ndarray) -> "Cameras":
-        """With these lenses (N, 4), whose focal lengths change together for each camera."""
+        """Returns a copy with `lenses` (N, 4). A camera's views share one focal parameter."""
         camera = self._cameras()
         focal = medians(np.sqrt(np.abs(lenses[:, 0] * lenses[:, 1])), camera.tolist())
         first_views = np.unique(camera, return_index=True)[1]
@@ -63,23 +67,26 @@ class Cameras(NamedTuple):
 
 
 class Sights(NamedTuple):
-    view: np.ndarray  # (n,)
-    point: np.ndarray  # (n,), its number
-    place: np.ndarray  # (n, 2), pixels from the middle of the image
-    depth: np.ndarray  # (n,), by the network
+    view: np.ndarray  # (n,), view index of each observation
+    point: np.ndarray  # (n,), point index
+    place: np.ndarray  # (n, 2), keypoint position in pixels, relative to the image centre
+    depth: np.ndarray  # (n,), predicted by the network
 
     def of(self, chosen: np.ndarray) -> "Sights":
         return Sights(*(values[chosen] for values in self))
 
     def means(self, values: np.ndarray, count: int = 0) -> np.ndarray:
-        """The mean (P, k) of values (n, k) for each point. count: P, if the last have no sights."""
+        """Averages `values` (n, k) per point, giving (P, k).
+
+        Pass P as `count` if the last points may have no observations.
+        """
         counts = np.bincount(self.point, minlength=count)
         sums = np.zeros((len(counts), values.shape[1]))
         np.add.at(sums, self.point, values)
         return sums / np.maximum(counts, 1)[:, None]
 
     def rays(self, lenses: np.ndarray) -> np.ndarray:
-        """Directions (n, 3) with z = 1 in their cameras, which have these lenses (N, 4)."""
+        """Returns ray directions (n, 3) with z = 1 in camera coordinates, for `lenses` (N, 4)."""
         focal, centre = np.hsplit(lenses[self.view], 2)
         return np.c_[(self.place - centre) / focal, np.ones(len(focal))]
 
@@ -87,8 +94,10 @@ class Sights(NamedTuple):
 def join_views(
     start: int, first: Cameras, sights: Sights, bar: tqdm
 ) -> tuple[Cameras, np.ndarray, float]:
-    """Cameras and points that fit the sights, and their cost. Views join `start` one by one: each
-    time the one that sees most of the known points.
+    """Incremental bundle adjustment from the initial cameras `first`.
+
+    Begins with view `start`, and always adds the view that sees the most reconstructed points.
+    Returns (cameras, points, cost).
     """
     cameras = first
     joined = [start]
@@ -116,8 +125,9 @@ def join_views(
 def place_view(
     new: int, start: int, cameras: Cameras, first: Cameras, points: np.ndarray, places: np.ndarray
 ) -> Cameras:
-    """Cameras with the view `new` placed by these points, which it sees in these places; if they
-    are too few, as the network has it relative to the view `start`.
+    """Returns `cameras` with view `new` posed by PnP, from 3-D `points` and their 2-D `places`.
+
+    If there are too few points or PnP fails, uses the network's pose relative to view `start`.
     """
     turn = first.rotation[new] @ first.rotation[start].T
     rotation = cameras.rotation.copy()
@@ -137,7 +147,7 @@ def place_view(
 
 
 def places_of_points(cameras: Cameras, sights: Sights, count: int) -> np.ndarray:
-    """(count, 3): the mean of where the views that see a point have it, by the network's depth."""
+    """Returns world points (count, 3): the network's depth, unprojected and averaged per point."""
     view = sights.view
     rays = sights.rays(cameras.lenses())
     seen = rays * (sights.depth * cameras.scale[view])[:, None] - cameras.place[view]
@@ -145,7 +155,7 @@ def places_of_points(cameras: Cameras, sights: Sights, count: int) -> np.ndarray
 
 
 def parallax(cameras: Cameras, sights: Sights) -> np.ndarray:
-    """(P,), in pixels: how far a point moves between its views, without the cameras' rotations."""
+    """Returns each point's parallax (P,) in pixels, with the camera rotations removed."""
     lenses = cameras.lenses()
     rays = np.einsum("nba,nb->na", cameras.rotation[sights.view], sights.rays(lenses))
     rays /= np.linalg.norm(rays, axis=1, keepdims=True)
@@ -162,8 +172,11 @@ def fit(
     focal: float | np.ndarray,
     bar: tqdm | None = None,
 ) -> tuple[Cameras, np.ndarray, float]:
-    """Levenberg-Marquardt with reweighting: cameras, points and their cost. reach: errors in the
-    image above it count less and less; focal: the network's; bar: shows the steps.
+    """Runs Levenberg-Marquardt with robust reweighting. Returns (cameras, points, cost).
+
+    reach: scale of the Cauchy loss on reprojection errors, in units of PIXEL_ERROR.
+    focal: the network's focal length, used as a prior.
+    bar: progress bar that shows the current step.
     """
     views = len(cameras.scale)
     sights = sights.of(np.argsort(sights.point, kind="stable"))
@@ -172,7 +185,7 @@ def fit(
     expected = np.r_[np.tile([0, 0, 0, 0, 0, 0, SCALE_ERROR**-2], views), focal_errors**-2]
 
     def judge(cameras: Cameras, points: np.ndarray) -> tuple[float, np.ndarray, np.ndarray]:
-        """The cost; errors (n, 3) and their weights (n, 3)."""
+        """Returns the cost, the residuals (n, 3) and their robust weights (n, 3)."""
         errors = errors_of(cameras, points, sights)
         in_image = np.square(errors[:, :2]).sum(1) / reach**2
         in_depth = np.square(errors[:, 2])
@@ -201,7 +214,7 @@ def fit(
                 damping /= 10
                 break
             damping *= 10
-        del equations  # or two would be in memory at a time
+        del equations  # free this system before the next one is built
         if before - lowest < 1e-3 * before:
             break
     return cameras, points, lowest
@@ -210,8 +223,10 @@ def fit(
 def focal_uncertainty(
     cameras: Cameras, points: np.ndarray, sights: Sights, is_fixed: np.ndarray
 ) -> np.ndarray:
-    """Relative standard deviations (C,) of the focal lengths that `fit` has found, from the matches
-    alone: neither the network's focal length nor its depth counts. is_fixed: (C,), known lenses.
+    """Returns the relative standard deviations (C,) of the focal lengths found by `fit`.
+
+    Uses only the matches, without the priors from the network's focal length and depth.
+    is_fixed: (C,), true for cameras with known intrinsics.
 
     This assumes independent errors of PIXEL_ERROR. Distortion and rolling shutter add to it.
     """
@@ -224,14 +239,15 @@ def focal_uncertainty(
     free = np.r_[np.ones(7 * len(cameras.scale), bool), ~is_fixed]
     variances = np.zeros(len(free))
     variances[free] = np.linalg.inv(information[np.ix_(free, free)]).diagonal()
-    return np.sqrt(np.abs(variances[-len(is_fixed) :]))  # rounding can flip the sign of a huge one
+    # abs: rounding can make a huge variance negative
+    return np.sqrt(np.abs(variances[-len(is_fixed) :]))
 
 
 class _NormalEquations:
-    """The linear system of one step of `fit`, for sights that are sorted by point.
+    """The normal equations of one step of `fit`. The observations must be sorted by point.
 
-    H is the block of the cameras, V that of the points, and W couples the two. W has 8 columns for
-    each view in the sights, as if it had its own focal length; `tie` maps them to those of `move`.
+    H is the camera block, V the point block, and W couples the two. W has 8 columns per observed
+    view, as if each view had its own focal length. `tie` maps them to the parameters of `move`.
     """
 
     def __init__(
@@ -251,7 +267,7 @@ class _NormalEquations:
         self.tie = sparse.csr_array(sparse.eye_array(size))[columns.ravel()].T
 
         J = np.concatenate([*derivatives(cameras, points, sights), errors[:, :, None]], 2)
-        J *= np.sqrt(weights)[:, :, None]  # (n, 3, 12): by view (8), by point (3), and the error
+        J *= np.sqrt(weights)[:, :, None]  # (n, 3, 12): view Jacobian (8), point (3), residual (1)
         self.H = np.zeros((size, size))
         self.slope = np.zeros(size)
         for view, own in zip(views, columns, strict=True):
@@ -270,7 +286,7 @@ class _NormalEquations:
         self.slope += weights * errors
 
     def reduce(self, damping: float) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-        """The Schur complement H - W' V^-1 W; and its factors, root (P, 3, 3) and root W."""
+        """Returns the Schur complement H - W' V^-1 W, `root` (P, 3, 3), and `root` @ W."""
         V = self.V * (1 + damping * np.eye(3)) + 1e-9 * np.eye(3)
         root = np.linalg.inv(np.linalg.cholesky(V))  # V^-1 = root' root
         blocks = root.repeat(self.lengths, 0) @ self.W
@@ -279,7 +295,7 @@ class _NormalEquations:
         return reduced, root, blocks
 
     def solve(self, damping: float) -> tuple[np.ndarray, np.ndarray]:
-        """The changes of the cameras and of the points."""
+        """Returns the updates of the camera parameters and of the points."""
         reduced, root, blocks = self.reduce(damping)
         slope = (root @ self.slope_of_points).ravel()
         Y = self._matrix(blocks, self.view, self.lengths)
@@ -290,7 +306,7 @@ class _NormalEquations:
         return change, shift
 
     def _gram(self, blocks: np.ndarray) -> np.ndarray:
-        """Y' Y for the matrix Y of these blocks."""
+        """Returns Y' Y, where Y is the sparse matrix built from `blocks`."""
         is_long = self.lengths >= _DENSE_SHARE * self.tie.shape[1] / 8
         chosen = is_long.repeat(self.lengths)
         short = self._matrix(blocks[~chosen], self.view[~chosen], self.lengths[~is_long])
@@ -303,20 +319,26 @@ class _NormalEquations:
     def _matrix(
         self, blocks: np.ndarray, view: np.ndarray, lengths: np.ndarray
     ) -> sparse.bsr_array:
-        """Blocks (n, 3, 8) by point and view. lengths: the number of sights of each point."""
+        """Builds a sparse matrix from `blocks` (n, 3, 8): a block row per point, a column per view.
+
+        lengths: the number of observations of each point.
+        """
         starts = np.r_[0, np.cumsum(lengths)]
         return sparse.bsr_array((blocks, view, starts), (3 * len(lengths), self.tie.shape[1]))
 
 
 def logarithms(cameras: Cameras, focal: float | np.ndarray) -> np.ndarray:
-    """How far scales and focal length are from the network's, in the order of `move`."""
+    """Returns log ratios of depth scales and focal lengths to the network's, in `move`'s layout."""
     changes = np.zeros((len(cameras.scale), 7))
     changes[:, 6] = np.log(cameras.scale)
     return np.r_[changes.ravel(), np.log(cameras.focal / focal)]
 
 
 def move(cameras: Cameras, change: np.ndarray) -> Cameras:
-    """change: for each view a rotation, a place and a scale; and the focal lengths."""
+    """Applies the update vector `change` to the cameras.
+
+    Its layout is rotation (3), translation (3) and log scale (1) per view, then log focal lengths.
+    """
     of_views, of_focal = np.split(change, [7 * len(cameras.scale)])
     of_views = of_views.reshape(-1, 7)
     return cameras._replace(
@@ -330,7 +352,11 @@ def move(cameras: Cameras, change: np.ndarray) -> Cameras:
 def project(
     cameras: Cameras, points: np.ndarray, sights: Sights
 ) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """Points turned like their cameras (n, 3), places at focal length 1 (n, 2), and depth (n,)."""
+    """Projects the observed points into their views.
+
+    Returns the rotated points before translation (n, 3), normalized image coordinates (n, 2), and
+    depth (n,).
+    """
     world = np.einsum("nab,nb->na", cameras.rotation[sights.view], points[sights.point])
     seen = world + cameras.place[sights.view]
     z = np.maximum(seen[:, 2], 0.01 * sights.depth)
@@ -338,7 +364,7 @@ def project(
 
 
 def errors_of(cameras: Cameras, points: np.ndarray, sights: Sights) -> np.ndarray:
-    """(n, 3): of the two places in the image and of the depth, in units of what is expected."""
+    """Returns residuals (n, 3) in x, y and log depth, each divided by its expected error."""
     _, places, z = project(cameras, points, sights)
     depth = np.log(z / (sights.depth * cameras.scale[sights.view]))
     focal, centre = np.hsplit(cameras.lenses()[sights.view], 2)
@@ -348,7 +374,7 @@ def errors_of(cameras: Cameras, points: np.ndarray, sights: Sights) -> np.ndarra
 
 
 def derivatives(cameras: Cameras, points: np.ndarray, sights: Sights) -> tuple[np.ndarray, ...]:
-    """Of the errors by camera (n, 3, 7), by focal length (n, 3, 1) and by point (n, 3, 3)."""
+    """Returns the residuals' Jacobians: camera (n, 3, 7), focal (n, 3, 1) and point (n, 3, 3)."""
     world, places, z = project(cameras, points, sights)
     focal = cameras.lenses()[sights.view, :2]
     of_seen = np.zeros((len(z), 3, 3))
@@ -357,7 +383,7 @@ def derivatives(cameras: Cameras, points: np.ndarray, sights: Sights) -> tuple[n
     of_seen[:, :2] *= focal[..., None] / PIXEL_ERROR
     of_seen[:, 2, 2] = 1 / cameras.depth_error
     of_seen /= z[:, None, None]
-    of_cameras = np.zeros((len(z), 3, 7))  # rotation, place and scale
+    of_cameras = np.zeros((len(z), 3, 7))  # rotation, translation and scale
     of_cameras[:, :, :3] = np.cross(world[:, None], of_seen)
     of_cameras[:, :, 3:6] = of_seen
     of_cameras[:, 2, 6] = -1 / cameras.depth_error

@@ -1,8 +1,8 @@
-"""Which lenses the refinement starts from, and whether its camera model fits the matches.
+"""Chooses the initial intrinsics for refinement, and checks that the camera model fits the matches.
 
-The model is a plain lens for each camera: see lenses.py. A network may know better, or predict
-nonsense for a shape that it was not trained on, so its own lenses count only if the matches confirm
-them.
+By default each camera has a plain lens: square pixels and a central principal point (see
+lenses.py). The network's intrinsics may be better, but can be nonsense for an aspect ratio that it
+was not trained on. So they are used only if the matches confirm them.
 """
 
 import numpy as np
@@ -16,34 +16,40 @@ from .lenses import aspect_of, medians, plain_lenses
 # 16:9, where fx is within 11 %; and 1.6 to 2.8 for portraits, where fx is 29 to 54 % short.
 _MOST_ASPECT = 1.3
 _KNOWN_FOCAL_ERROR = 1e-6
-# The largest error of a confirmed prediction, as a share of how far points move between the images.
-# Sensor depth and poses of a real room have 0.03; `base` has 0.3 to 1.4.
+# Largest reprojection error of a confirmed prediction, as a fraction of the points' motion between
+# images. Sensor depth and poses of a real room give 0.03; `base` gives 0.3 to 1.4.
 _ACCURATE = 0.1
-_DEPTH_ERROR_PER_PIXEL = 0.03  # of a confirmed prediction's reprojection error
-_ZOOM = 1.2  # a ratio of focal lengths within one camera that is reported
-_STRETCH = 1.3  # a ratio of fx and fy that is tried
-# Another model is reported if it leaves less than this share of the cost. On three real scenes
-# without zoom or stretch, each in three shapes, it left 0.93 or more in all but one case.
+_DEPTH_ERROR_PER_PIXEL = 0.03  # expected relative depth error per pixel of reprojection error
+_ZOOM = 1.2  # warn if the focal lengths of one camera's views differ by a larger factor
+_STRETCH = 1.3  # ratio of fx and fy that is tried to detect stretched images
+# Warn if another camera model cuts the cost below this fraction. On three real scenes without zoom
+# or stretch, each in three aspect ratios, the fraction was 0.93 or more in all but one case.
 _BETTER = 0.9
-# A larger relative standard deviation of a focal length is reported. In 49 sets of 4 to 20 real
-# frames, the unreported ones were at most 8 % off, and the reported ones up to 42 %.
+# Warn if a focal length has a larger relative standard deviation. In 49 sets of 4 to 20 real
+# frames, the focal length was at most 8 % off without a warning, and up to 42 % with one.
 _UNCERTAIN = 0.03
-_MISMATCH = 0.05  # with true intrinsics, in fx / fy or as a share of a side, that is reported
-_SAMPLE = 150  # sights for each view, about, on which other models are tried
-_SEEN = 12  # sights that a view needs for its focal length to count
+# Warn if fx / fy, or the principal point as a fraction of the image side, differs more than this
+# from the ground truth.
+_MISMATCH = 0.05
+_SAMPLE = 150  # approximate number of observations per view used to try other camera models
+_SEEN = 12  # a view with fewer observations is ignored in the zoom check
 
 _PER_VIEW = "--focal_per_view refines a focal length for each image"
 _GIVE_INTRINSICS = "pass the intrinsics to Pi3X with --conditions"
 
 
 def guess_lenses(centred: np.ndarray, camera: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-    """A plain lens (N, 4) for each view's camera (N,), from the network's with a central principal
-    point; and where that is a rough guess (N,), as its fx and fy disagree.
+    """Returns a plain lens (N, 4) per view, and a mask (N,) of the rough guesses.
+
+    centred: the network's lenses, fitted with a central principal point.
+    camera: (N,), the camera index of each view. Views of one camera get the same lens.
+
+    A guess is rough if the network's fx and fy disagree.
     """
     shared = medians(centred, camera.tolist())
     is_rough = aspect_of(shared) > _MOST_ASPECT
     fx, fy = np.abs(shared[:, :2].T)
-    is_portrait = is_rough & (fx < fy)  # on wide strips the mean was no better than fx
+    is_portrait = is_rough & (fx < fy)  # for very wide images, sqrt(fx * fy) was no better than fx
     return plain_lenses(np.where(is_portrait, np.sqrt(fx * fy), shared[:, 0])), is_rough
 
 
@@ -57,8 +63,10 @@ def focal_errors(camera: np.ndarray, is_rough: np.ndarray, is_known: np.ndarray)
 
 
 def confirmed_error(own: Cameras, plain: Cameras, sights: Sights) -> float | None:
-    """The median reprojection error in pixels of the network's prediction, with its `own` lenses.
-    None unless that is half of that with `plain` lenses, or else small and no larger.
+    """Returns the median reprojection error in pixels with the network's `own` lenses, or None.
+
+    None means that the matches do not confirm these lenses. They are confirmed if the error is
+    below half of the error with `plain` lenses, or if it is small and about as low as that error.
     """
     error = _reprojection_error(own, sights)
     moved = np.linalg.norm(sights.place - sights.means(sights.place)[sights.point], axis=1)
@@ -75,14 +83,19 @@ def _reprojection_error(cameras: Cameras, sights: Sights) -> float:
 
 
 def confirmed_depth_error(error: float) -> float:
-    """The expected relative error of depth, from a `confirmed_error`. Depth that is free to move
-    absorbs the noise of the matches: cameras that only turn then get a motion and a wrong lens.
+    """Returns the expected relative depth error, given the result of `confirmed_error`.
+
+    Loosely constrained depth would absorb the noise of the matches. Cameras that only rotate would
+    then get a spurious translation and wrong intrinsics.
     """
     return min(DEPTH_ERROR, _DEPTH_ERROR_PER_PIXEL * max(error, PIXEL_ERROR))
 
 
 def misfits(cameras: Cameras, points: np.ndarray, sights: Sights, is_rough: bool) -> list[str]:
-    """Warnings about adjusted cameras with plain lenses. is_rough: of any `guess_lenses`."""
+    """Returns warnings if plain lenses fit the adjusted cameras poorly, as with zoom or stretch.
+
+    is_rough: whether `guess_lenses` marked any view as a rough guess.
+    """
     lines = []
     if is_rough:
         fault = "the network predicts very different fx and fy for images of this shape"
@@ -106,8 +119,10 @@ def misfits(cameras: Cameras, points: np.ndarray, sights: Sights, is_rough: bool
 
 
 def _with_zoom(cameras: Cameras, sights: Sights) -> tuple[float, float]:
-    """The cost with a focal length for each view, or infinity if these hardly differ; and their
-    largest ratio. The views are joined anew, as a zoom has been taken for forward motion.
+    """Refits with one focal length per view. Returns (cost, largest ratio of the focal lengths).
+
+    The cost is infinite if the focal lengths hardly differ. The views are registered from scratch,
+    because the previous fit would have mistaken a zoom for forward motion.
     """
     views = len(cameras.scale)
     counts = np.bincount(sights.view, minlength=views)
@@ -123,7 +138,7 @@ def _with_zoom(cameras: Cameras, sights: Sights) -> tuple[float, float]:
 
 
 def _with_stretch(cameras: Cameras, points: np.ndarray, sights: Sights, power: float) -> float:
-    """The cost with fx times this power of _STRETCH, and fy divided by it."""
+    """Returns the cost of a refit with fx multiplied and fy divided by _STRETCH ** `power`."""
     stretch = _STRETCH ** np.array([power, -power])
     cameras = cameras._replace(stretch=stretch, focal_error=OTHER_FOCAL_ERROR)
     return fit(cameras, points, sights, 1.0, 15, cameras.focal)[2]
@@ -132,7 +147,10 @@ def _with_stretch(cameras: Cameras, points: np.ndarray, sights: Sights, power: f
 def undetermined(
     cameras: Cameras, points: np.ndarray, sights: Sights, is_known: np.ndarray
 ) -> list[str]:
-    """A warning if the matches leave a focal length uncertain. is_known: (N,), given lenses."""
+    """Returns a warning if the matches leave a focal length uncertain.
+
+    is_known: (N,), true for views whose intrinsics were given.
+    """
     camera = np.zeros(len(is_known), int) if cameras.camera is None else cameras.camera
     is_fixed = np.isin(np.arange(camera.max() + 1), camera[is_known])
     deviations = focal_uncertainty(cameras, points, sights, is_fixed)
@@ -150,7 +168,10 @@ def undetermined(
 
 
 def drifts(lenses: np.ndarray, camera: np.ndarray) -> list[str]:
-    """A warning if confirmed lenses (N, 4) differ within the views' cameras (N,)."""
+    """Returns a warning if the confirmed `lenses` (N, 4) vary in focal length within one camera.
+
+    camera: (N,), the camera index of each view.
+    """
     focal = np.sqrt(lenses[:, 0] * lenses[:, 1])
     zoom = max(focal[camera == it].max() / focal[camera == it].min() for it in set(camera))
     if zoom <= _ZOOM:
@@ -161,8 +182,9 @@ def drifts(lenses: np.ndarray, camera: np.ndarray) -> list[str]:
 
 
 def against_truth(found: np.ndarray, truth: np.ndarray, grid: tuple[int, int]) -> list[str]:
-    """Warnings where true intrinsics (N, 3, 3) are beyond the model of the refined ones. grid: the
-    width and height that both are for.
+    """Returns warnings if the refinement's camera model cannot represent the ground truth.
+
+    found, truth: refined and ground-truth intrinsics (N, 3, 3), for images of size `grid` (W, H).
     """
     lines = []
     fx, fy = (truth[:, axis, axis] / found[:, axis, axis] for axis in (0, 1))

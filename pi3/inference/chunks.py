@@ -1,4 +1,4 @@
-"""Many images in parts that overlap, for infer.py: how many fit into memory, and joining them."""
+"""Inference on many images in overlapping chunks, for infer.py: memory estimates and alignment."""
 
 import math
 
@@ -15,12 +15,13 @@ from ..nets.edges import depth_edge, depth_normal_edge
 from ..nets.given import Given
 from .network import finite_views, predict_scene
 
-KEPT_BYTES = 20  # of a pixel until the results are written: image, point, confidence and mask
+KEPT_BYTES = 20  # per pixel, held until the results are written: image, point, confidence and mask
 
 
 def memory_of(model: Pi3 | OnnxFile, pixels: int) -> float:
-    """About the bytes that the network takes for each of the images that it sees together, in
-    float32. An ONNX file counts as the published network.
+    """Estimates the bytes needed per image of a chunk, in float32.
+
+    An ONNX file is assumed to have the size of the published network.
     """
     widths = [1024]
     if isinstance(model, Pi3):
@@ -39,10 +40,13 @@ def predict_parts(
     given: Given | None = None,
     with_points: bool = True,
 ) -> dict[str, np.ndarray]:
-    """The output for images (N, H, W, 3) uint8, without a batch axis. More than `chunk` of them are
-    processed in parts that share `overlap` images, and aligned by the points of these.
-    with_points: false leaves out the points in the world, which follow from the others.
-    Images whose prediction is not finite keep it, and are not shared with the next part.
+    """Runs the model on `images` (N, H, W, 3) uint8. Returns its output without a batch axis.
+
+    More than `chunk` images are processed in chunks that share `overlap` images. The chunks are
+    aligned by the points of the shared images. An image with a non-finite prediction keeps that
+    prediction, but is not shared with the next chunk.
+
+    with_points: if false, omits the world points, which follow from local points and poses.
     """
     merged: dict[str, np.ndarray] = {}
     good: list[int] = []
@@ -69,13 +73,16 @@ def predict_parts(
             if not start:
                 merged[name] = np.empty((len(images), *value.shape[1:]), np.float32)
             merged[name][new] = value[len(shared) :]
-    if given and given.keeps_unit and good:  # so far, all parts have the unit of the first one
+    if given and given.keeps_unit and good:  # so far, all chunks have the scale of the first one
         _to_given_unit(merged, given, good)
     return merged
 
 
 def _to_given_unit(out: dict[str, np.ndarray], given: Given, good: list[int]) -> None:
-    """Scale a joined result to the given unit, by at most 4 million pixels of the `good` views."""
+    """Rescales the merged output in place to the unit of the given depth or poses.
+
+    The scale is estimated from at most 4 million pixels of the `good` views.
+    """
     values = dict(given.values)
     step = 1 + math.isqrt(out["local_points"][..., 2].size // 4_000_000)
     if "depths" in values:
@@ -90,7 +97,10 @@ def _to_given_unit(out: dict[str, np.ndarray], given: Given, good: list[int]) ->
 
 
 def _align(out: dict[str, np.ndarray], before: dict[str, np.ndarray], start: int) -> None:
-    """Move a part that begins with image `start` to the coordinates that its first images have."""
+    """Aligns the chunk `out` in place to `before`, the earlier prediction for its first images.
+
+    start: index of the chunk's first image, for the warning.
+    """
     count = len(before["local_points"])
     shared = {name: value[:count] for name, value in out.items()}
     both = surest(shared) & surest(before)
@@ -98,8 +108,8 @@ def _align(out: dict[str, np.ndarray], before: dict[str, np.ndarray], start: int
         reason = "shares too few confident points with the previous chunk and could not be aligned"
         print(f"WARNING: the chunk starting at image {start} {reason}: try a larger --overlap")
         return
-    # Use the nearer half: the errors of far points would move the cameras. Choosing by the depth of
-    # one part alone would bias the scale
+    # Use the nearer half of the points: errors of far points would move the cameras. Selecting by
+    # the depth of only one chunk would bias the scale
     depth = before["local_points"][..., 2] * shared["local_points"][..., 2]
     both &= depth <= np.median(depth[both])
     target = [world_points(before, view, mask) for view, mask in enumerate(both)]
@@ -122,13 +132,13 @@ def _similarity(source: np.ndarray, target: np.ndarray) -> tuple[float, np.ndarr
 
 
 def world_points(out: dict[str, np.ndarray], view: int, mask: np.ndarray) -> np.ndarray:
-    """The points (n, 3) of a view's pixels in `mask` (H, W), in the world."""
+    """Returns the world coordinates (n, 3) of the pixels of `view` in `mask` (H, W)."""
     pose = out["camera_poses"][view]
     return out["local_points"][view][mask] @ pose[:3, :3].T + pose[:3, 3]
 
 
 def surest(out: dict[str, np.ndarray]) -> np.ndarray:
-    """Mask (N, H, W) of the points to align by: the usable ones, or the surest tenth of all."""
+    """Returns the mask (N, H, W) for alignment: `usable` points, else the most confident 10 %."""
     mask = usable(out, confidence=0.05, edge="depth")
     if mask.sum() >= 10 or "conf" not in out:
         return mask
@@ -138,10 +148,13 @@ def surest(out: dict[str, np.ndarray]) -> np.ndarray:
 
 
 def usable(out: dict[str, np.ndarray], confidence: float, edge: str) -> np.ndarray:
-    """Mask (N, H, W) of sure points in front, off edges of a kind: depth | depth_normal | none."""
+    """Returns the mask (N, H, W) of confident points that are in front of the camera and off edges.
+
+    edge: the kind of edges to remove: "depth", "depth_normal" or "none".
+    """
     mask = np.empty(out["local_points"].shape[:3], bool)
     smooth = np.empty_like(mask)
-    for view, local in enumerate(out["local_points"]):  # all at once take much memory
+    for view, local in enumerate(out["local_points"]):  # one view at a time, to save memory
         mask[view] = _is_finite(out, view) & (local[..., 2] > 0)
         if "conf" in out:
             mask[view] &= expit(out["conf"][view, ..., 0]) > confidence
@@ -151,7 +164,7 @@ def usable(out: dict[str, np.ndarray], confidence: float, edge: str) -> np.ndarr
             smooth[view] &= ~depth_edge(points[None, ..., 2])[0].numpy()
         if edge == "depth_normal":
             smooth[view] &= ~depth_normal_edge(points, torch.from_numpy(mask[view])).numpy()
-    # After a short training everything is rough, and edges mean nothing.
+    # A briefly trained model predicts noisy depth with edges everywhere: skip the edge filter then.
     return smooth if smooth.sum() > 0.3 * mask.sum() else mask
 
 

@@ -3,14 +3,16 @@
 images/                                    full size and upright, with alpha and ASCII names
 sparse/0/{cameras,images,points3D}.bin     COLMAP's binary format; tools/colmap.py reads it
 
-COLMAP's poses are world-to-camera, and its pixel centres lie at halves.
+COLMAP's poses are world-to-camera, and its first pixel centre is at (0.5, 0.5).
 
-Images are uncropped. JPEGs stay JPEGs; other formats and a video's frames become PNG. There is one
-PINHOLE model per camera and orientation, which without refinement has the median focal length; or
-one per image, with --focal_per_view or if their intrinsics clearly differ. Skew and lens distortion
-are not modelled. A point's observations are its projections into its own view and up to 8
-neighbours whose depth agrees within 3 %, so their reprojection error of 0 says nothing about
-accuracy.
+Images are uncropped. JPEGs stay JPEGs; other formats and a video's frames become PNG.
+
+There is one PINHOLE model per camera and orientation. Without refinement, it has the median focal
+length. Each image gets its own model with --focal_per_view, or if the intrinsics clearly differ.
+Skew and lens distortion are not modelled.
+
+A point's observations are its projections into its own view and into up to 8 neighbouring views
+whose depth agrees within 3 %. So the reprojection error is 0, and says nothing about accuracy.
 """
 
 import os
@@ -40,25 +42,25 @@ from .lenses import NOISE, lenses_of, medians, plain_lenses, simplest
 _PINHOLE = 1  # COLMAP's number for the camera model with fx, fy, cx, cy
 _MODEL = ("sparse/0/cameras.bin", "sparse/0/images.bin", "sparse/0/points3D.bin")
 _JPEG = (".jpg", ".jpeg")
-_NEIGHBOURS = 8  # views in which a point is looked up besides its own, the nearest ones
+_NEIGHBOURS = 8  # number of nearest other views whose points are projected into a view
 _TOLERANCE = 0.03  # relative difference in depth within which another view confirms a point
-_ROUNDING = 1e-5  # difference between lenses that float32 explains
+_ROUNDING = 1e-5  # tolerance between lenses for float32 rounding
 
 
 class _View(NamedTuple):
-    name: str  # of its file in images/
+    name: str  # file name in images/
     camera: Hashable  # equal for the views of one camera
     size: tuple[int, int]  # width and height of the full image
     window: np.ndarray  # (2,), width and height of the central part that the network saw
 
 
 def _lens_of(path: Path | None) -> tuple[str, ...]:
-    """What an image's EXIF data say about its camera and zoom; empty for a video's frame."""
+    """Returns the EXIF tags that identify an image's camera and zoom; () for a video frame."""
     if path is None:
         return ()
     tag = ExifTags.Base
     wanted = (tag.Make, tag.Model, tag.FocalLength, tag.FocalLengthIn35mmFilm, tag.DigitalZoomRatio)
-    with suppress(Exception), Image.open(path) as image:  # damaged EXIF data raise anything
+    with suppress(Exception), Image.open(path) as image:  # damaged EXIF data can raise any error
         exif = image.getexif()
         tags = {**exif, **exif.get_ifd(ExifTags.IFD.Exif)}
         return tuple(str(tags[key]) for key in wanted if key in tags)
@@ -71,9 +73,10 @@ def views_of(
     size: tuple[int, int],
     whole: tuple[int, ...] | None = None,
 ) -> list[_View]:
-    """Describe the images of these names and shapes, which the network saw at `size`. Images are
-    of one camera if they have the same size, in portrait or landscape, and the same `_lens_of`.
-    whole: the shape of the images that were not cropped; by default the first one's.
+    """Returns a `_View` for each image in `shapes`, which the network saw at `size`.
+
+    Images share a camera if they have the same size, in either orientation, and equal `_lens_of`.
+    whole: the shape of the images that were not cropped; by default that of the first image.
     """
     whole = whole or next(iter(shapes.values()))
     stems = _ascii_names(list(shapes))
@@ -89,8 +92,9 @@ def views_of(
 
 
 def _ascii_names(names: list[str]) -> dict[str, str]:
-    """A distinct ASCII name for each name: loaders of splatting decode images.bin byte by byte.
-    Accents are dropped, and other characters become their code point, as in u53a8.
+    """Maps each name to a unique ASCII name, as splatting loaders decode images.bin byte by byte.
+
+    Accents are dropped, and other non-ASCII characters become their code point, as in u53a8.
     """
     found = {name: name for name in names if name.isascii()}
     taken = {name.lower() for name in found}
@@ -109,7 +113,10 @@ def _ascii_names(names: list[str]) -> dict[str, str]:
 
 
 def project_item(folder: Path) -> Item:
-    """The files of a project, for `Outputs`. Any other image or model there would be mixed in."""
+    """Returns the `Item` for a COLMAP project.
+
+    It covers every file in images/ and sparse/0/, since leftovers would mix with the new project.
+    """
 
     def unrecorded() -> list[str]:
         """Earlier versions listed their files in files.json."""
@@ -126,10 +133,12 @@ def write_project(
     colours: np.ndarray,
     most: int,
 ) -> str:
-    """Write the project, and return a line about it.
+    """Writes the COLMAP project and returns a log line.
 
-    images: each (H, W, 3) uint8 RGB with its file. scene: the arrays of cameras.npz. colours:
-    (N, h, w, 3) uint8, for its depth maps. most: the largest number of points.
+    images: pairs of an image (H, W, 3) uint8 RGB and its source file, if any.
+    scene: the arrays of cameras.npz.
+    colours: (N, h, w, 3) uint8, at the resolution of the depth maps.
+    most: the maximum number of points.
     """
     depth = np.where(scene["keep"], scene["depth"], np.nan)
     poses = scene["camera_to_world"].astype(np.float64)
@@ -164,14 +173,15 @@ def write_project(
         line += f"; {len(renamed)} renamed because splatting tools need ASCII names: {renamed[0]}"
         line += ", ..." * (len(renamed) > 1)
     project = Path(unstaged(folder))
-    for smaller in sorted(project.glob("images_[0-9]*")):  # as nerfstudio and gsplat make them
+    for smaller in sorted(project.glob("images_[0-9]*")):  # downscaled by nerfstudio or gsplat
         line += f"\nWARNING: {smaller} was made from an earlier project: remove it if images differ"
     return line
 
 
 def _write_upright(path: Path, image: np.ndarray, file: Path | None) -> None:
-    """Copy a colour JPEG that needs no rotation, and encode any other image again: programs differ
-    in whether they apply the EXIF orientation. A cut-out keeps its alpha.
+    """Writes an image upright, because programs differ in whether they apply the EXIF orientation.
+
+    An upright RGB JPEG is copied. Any other image is re-encoded, and keeps its alpha channel.
     """
     path.parent.mkdir(parents=True, exist_ok=True)
     if file and file.suffix.lower() in _JPEG:
@@ -190,14 +200,16 @@ def _write_upright(path: Path, image: np.ndarray, file: Path | None) -> None:
 
 
 def _shared_lenses(views: Sequence[_View], scene: dict[str, np.ndarray]) -> np.ndarray:
-    """Each view's lens (N, 4), in pixels of its full image. Where the intrinsics differ only by the
-    network's noise, a camera has one focal length: the median over its views and both axes.
+    """Returns each view's lens (N, 4), in pixels of the full image.
+
+    If the intrinsics differ only by the network's noise, each camera gets a single focal length:
+    the median over its views and both axes.
     """
     size = np.array([view.window for view in views])
     own = lenses_of(scene["intrinsics"], scene["size"].tolist(), size)
     cameras = [view.camera for view in views]
     focals = medians(own[:, :2].T.ravel(), 2 * cameras)[: len(views)]
-    misfit = scene.get("misfit", np.inf)  # files of 0.11 have none, and get plain lenses as then
+    misfit = scene.get("misfit", np.inf)  # missing in files of version 0.11: use plain lenses
     tolerance = NOISE * float(np.median(misfit)) + _ROUNDING
     lenses = simplest(own, plain_lenses(focals), cameras, size, tolerance)
     for view, focal in zip(views, lenses[:, :2].min(1), strict=True):
@@ -214,10 +226,11 @@ def _observe(
     depth: np.ndarray,
     chosen: np.ndarray,
 ) -> tuple[np.ndarray, list[np.ndarray]]:
-    """Lift the `chosen` pixels, sorted flat indices into depth (N, h, w), to points (P, 3).
+    """Unprojects the `chosen` pixels (sorted flat indices into `depth` (N, h, w)) to points (P, 3).
 
-    Also returns for each view the records (x, y, point id) of the points that it observes: its own,
-    and those of nearby views that agree with its depth map. These are projections, not keypoints.
+    Also returns each view's observations as records (x, y, point id). A view observes its own
+    points, and the points of nearby views that agree with its depth map. The observations are
+    projections, not detected keypoints.
     """
     grid = np.array(depth.shape[:0:-1])  # columns and rows
     owner, row, column = np.unravel_index(chosen, depth.shape)

@@ -1,4 +1,4 @@
-"""What infer.py reads: images or a video's frames, and what is known about them for Pi3X."""
+"""Inputs of infer.py: images or video frames, and Pi3X's optional depth, poses and intrinsics."""
 
 import sys
 from collections import Counter
@@ -26,7 +26,7 @@ from .results import PICTURES
 
 
 def find_inputs(paths: list[Path]) -> list[Path]:
-    """The files of an input; of a folder the images, without those that infer.py writes."""
+    """Returns the input files. A folder expands to its images, except those written by infer.py."""
     for path, count in Counter(path.absolute() for path in paths).items():
         if count > 1:
             raise ValueError(f"{path} is listed {count} times: pass each image only once")
@@ -57,11 +57,13 @@ def read_inputs(
     visible: dict[str, np.ndarray] | None = None,
     times: list[float] | None = None,
 ) -> Iterator[tuple[str, np.ndarray]]:
-    """(name, image (h, w, 3) uint8 RGB) of each image file, or of every 10th frame of a video; with
-    `interval` of every N-th.
+    """Yields (name, image (h, w, 3) uint8 RGB) for every `interval`-th image file or video frame.
 
-    failed: gets a line for each image that cannot be read; ValueError if none can. visible: gets
-    the mask (h, w) of each image that has transparent parts. times: gets each frame's, in seconds.
+    By default it yields every image file, or every 10th frame of a video.
+
+    failed: collects an error message per unreadable image. Raises ValueError if all are unreadable.
+    visible: collects the mask (h, w) of each image that has transparent parts.
+    times: collects the timestamp of each video frame, in seconds.
     """
     if is_video(paths):
         video = VideoReader(paths[0], square_pixels=True)
@@ -94,8 +96,10 @@ def files_by_name(paths: list[Path], interval: int | None) -> dict[str, Path]:
 
 
 def whole_shape(first: tuple[int, ...], fixed: tuple[int, int] | None) -> tuple[int, ...]:
-    """The shape of the images that the network sees uncropped: the first one's, unless an ONNX file
-    has a `fixed` (height, width) of another aspect ratio.
+    """Returns the image shape that needs no cropping.
+
+    This is `first`, the first image's shape, unless an ONNX file has a `fixed` (height, width) with
+    another aspect ratio.
     """
     if fixed is None:
         return first
@@ -107,8 +111,10 @@ def whole_shape(first: tuple[int, ...], fixed: tuple[int, int] | None) -> tuple[
 def to_one_size(
     inputs: Iterable[tuple[str, np.ndarray]], pixel_limit: int, fixed: tuple[int, int] | None = None
 ) -> tuple[np.ndarray, dict[str, tuple[int, ...]]]:
-    """Images (N, H, W, 3) of the size that suits the first one, and {name: shape before}.
-    fixed: the (H, W) of an ONNX file, whose pixels are the `pixel_limit`.
+    """Crops and resizes all images to the size chosen for the first one.
+
+    Returns the images (N, H, W, 3) and {name: original shape}.
+    fixed: the input size (H, W) of an ONNX file. `pixel_limit` must then be H * W.
     """
     images, shapes = [], {}
     for name, image in inputs:
@@ -130,8 +136,9 @@ def read_conditions(
     size: tuple[int, int],
     camera_name: str | None = None,
 ) -> Given:
-    """Known values of images, by their names, in a sequence as training reads it: depth, poses and
-    cameras. Each may be missing.
+    """Reads known depth, poses and intrinsics for the images in `shapes`, matched by name.
+
+    `folder` has the layout of a training sequence. Each of the three may be missing.
     """
     named = [Path(f"{name}.png") for name in shapes]
     photos = pair_with(named, list_frames(part_of(folder, COLOUR) or folder / "color"))
@@ -153,13 +160,15 @@ def read_conditions(
                 remedy = "align the depth with the colour camera first"
                 raise ValueError(f"{depth_file}: aspect ratio differs from its image: {remedy}")
         if camera:
-            # Without a size, it is for the sequence's images; without those, by its centre
+            # If the camera stores no image size, use that of the sequence's image. Without one, use
+            # the input or depth size whose centre is closest to the principal point
             sizes = [shape[1::-1], *([] if depth is None else [depth.shape[::-1]])]
             off_centre = np.abs(2 * camera.K[:2, 2] / np.array(sizes) - 1).max(1)
             made_for = image_size(photo) if photo else sizes[off_centre.argmin()]
             width, height = camera.size or made_for
             K = scale_intrinsics(camera.K, shape[1] / width, shape[0] / height)
-        if pose_file and np.isfinite(read_numbers(pose_file, (12, 16))).all():  # else it was lost
+        # A non-finite pose means that tracking was lost
+        if pose_file and np.isfinite(read_numbers(pose_file, (12, 16))).all():
             pose = read_pose(pose_file)
         rows.append((depth, K, pose))
     known = dict(zip(("depth", "intrinsics", "poses"), zip(*rows, strict=True), strict=True))

@@ -1,8 +1,9 @@
-"""The pinhole cameras that point maps imply, and the simplest ones that still describe them.
+"""Fits pinhole intrinsics to point maps, and picks the simplest camera model that matches them.
 
-A lens is fx, fy, cx, cy in the pixels of an image, with the principal point measured from the
-image's centre. A plain one has square pixels and a central principal point.
-N views; `size` (N, 2) is the width and height of what their point maps show.
+A "lens" is fx, fy, cx, cy in image pixels, with the principal point relative to the image centre.
+A "plain" lens has square pixels and a central principal point.
+There are N views. `size` (N, 2) is the width and height of the image region that each point map
+covers.
 """
 
 from collections import Counter
@@ -16,16 +17,16 @@ from ..nets.given import Given, entries
 
 Known = Sequence[np.ndarray | None] | np.ndarray | None  # intrinsics (3, 3) or None for each view
 
-# Differences between lenses are a network's noise up to this multiple of its `misfit`. The lenses
-# of `base` for a portrait differ from a plain one by about 5 times its misfit.
+# Lenses that differ by up to this multiple of the `misfit` are considered equal up to network
+# noise. For a portrait image, the lenses of `base` differ from a plain one by about 5 misfits.
 NOISE = 10
-NO_CAMERA = 1000  # a larger misfit, or NaN, means that the points fit none, as if they are constant
-_LEAST_GAIN = 1e-3  # in misfit, for which the principal point leaves the centre
+NO_CAMERA = 1000  # a larger or NaN misfit means that no camera fits, e.g. for constant points
+_LEAST_GAIN = 1e-3  # minimum reduction in misfit to accept an off-centre principal point
 
 
 def sure_points(out: dict[str, np.ndarray]) -> Iterator[np.ndarray]:
-    """Each view's local points (h, w, 3), NaN where they are not `confident`, or not "opaque"."""
-    for view, points in enumerate(out["local_points"]):  # all at once take much memory
+    """Yields each view's local points (h, w, 3), with NaN where not `confident` or transparent."""
+    for view, points in enumerate(out["local_points"]):  # one view at a time, to save memory
         mask = np.ones(points.shape[:2], bool)
         if "conf" in out:
             mask = confident(torch.tensor(out["conf"][view])).numpy()
@@ -35,9 +36,11 @@ def sure_points(out: dict[str, np.ndarray]) -> Iterator[np.ndarray]:
 
 
 def fit_intrinsics(points: Iterable[np.ndarray]) -> tuple[np.ndarray, np.ndarray]:
-    """Intrinsics (N, 3, 3) of N point maps (h, w, 3), and their misfit (N,): how far the points
-    are from those that depth and intrinsics give, relative to their distance. The principal point
-    is the centre, unless another one halves the misfit. Points that are NaN do not count.
+    """Fits intrinsics to N point maps (h, w, 3). Returns intrinsics (N, 3, 3) and misfits (N,).
+
+    The misfit is the mean distance between the points and their unprojected depth, relative to
+    their distance from the camera. The principal point is the image centre, unless freeing it
+    halves the misfit. NaN points are ignored.
     """
     intrinsics, misfits = [], []
     for view in map(torch.from_numpy, points):
@@ -51,7 +54,10 @@ def fit_intrinsics(points: Iterable[np.ndarray]) -> tuple[np.ndarray, np.ndarray
 
 
 def known_intrinsics(given: Given | None) -> list[np.ndarray | None] | None:
-    """The intrinsics of the views whose rays Pi3X is given; None if there are none."""
+    """Recovers each view's intrinsics from the rays given to Pi3X.
+
+    Views without rays get None. Returns None instead of a list if no view has rays.
+    """
     if given is None or "rays" not in given.masks or not given.masks["rays"].any():
         return None
     found = []
@@ -64,7 +70,7 @@ def known_intrinsics(given: Given | None) -> list[np.ndarray | None] | None:
 
 
 def with_known(intrinsics: np.ndarray, known: Known) -> tuple[np.ndarray, np.ndarray]:
-    """Intrinsics (N, 3, 3) with the `known` ones in their place, and a mask (N,) of these."""
+    """Returns `intrinsics` (N, 3, 3) with the `known` ones substituted, and their mask (N,)."""
     intrinsics = intrinsics.astype(np.float64)
     mask = np.zeros(len(intrinsics), bool)
     for view, K in entries("intrinsics", known, len(intrinsics)):
@@ -76,7 +82,7 @@ def with_known(intrinsics: np.ndarray, known: Known) -> tuple[np.ndarray, np.nda
 def with_intrinsics(
     out: dict[str, np.ndarray], intrinsics: np.ndarray, depth: np.ndarray
 ) -> dict[str, np.ndarray]:
-    """A network's output with "intrinsics" (N, 3, 3), and the points of this depth (N, h, w)."""
+    """Returns `out` with "intrinsics" (N, 3, 3), and points unprojected from `depth` (N, h, w)."""
     intrinsics = intrinsics.astype(np.float32)
     local = unproject(torch.from_numpy(depth), torch.from_numpy(intrinsics))
     world = transform(torch.from_numpy(out["camera_poses"]), local)
@@ -84,7 +90,7 @@ def with_intrinsics(
 
 
 def lenses_of(intrinsics: np.ndarray, grid: Sequence[int], size: np.ndarray) -> np.ndarray:
-    """Lenses (N, 4) of intrinsics (N, 3, 3) for point maps of the width and height `grid`."""
+    """Converts `intrinsics` (N, 3, 3) for point maps of size `grid` (w, h) to lenses (N, 4)."""
     focal = intrinsics[:, [0, 1], [0, 1]]
     centre = intrinsics[:, :2, 2] - np.subtract(grid, 1) / 2
     return np.c_[focal * size / grid, centre * size / grid]
@@ -111,7 +117,7 @@ def medians(values: np.ndarray, groups: Sequence[Hashable]) -> np.ndarray:
 
 
 def numbered(groups: Sequence[Hashable]) -> np.ndarray:
-    """The number (N,) of each view's group; the largest group has 0."""
+    """Returns each view's group index (N,). Groups are numbered from 0 by decreasing size."""
     ranks = {name: rank for rank, (name, _) in enumerate(Counter(groups).most_common())}
     return np.array([ranks[name] for name in groups])
 
@@ -123,8 +129,10 @@ def simplest(
     size: np.ndarray,
     tolerance: float,
 ) -> np.ndarray:
-    """The first of these lenses (N, 4) that is close to the views' `own`: the `plain` ones; one for
-    each of the `cameras` and orientation; their own. tolerance: in units of the focal length.
+    """Returns the simplest lenses (N, 4) that are within `tolerance` of the per-view lenses `own`.
+
+    Tries `plain`, then one shared lens per camera and orientation, and falls back to `own`.
+    tolerance: in units of the focal length.
     """
     shared = medians(own, [(camera, *it) for camera, it in zip(cameras, size, strict=True)])
     for lenses in (plain, shared):
@@ -134,7 +142,7 @@ def simplest(
 
 
 def _difference(lenses: np.ndarray, others: np.ndarray, size: np.ndarray) -> np.ndarray:
-    """(N,): the root mean square, over the image, of the distance between their rays at z = 1."""
+    """Returns the RMS distance (N,) over the image between the two lenses' rays at z = 1."""
     slope = 1 / lenses[:, :2] - 1 / others[:, :2]
     offset = lenses[:, 2:] / lenses[:, :2] - others[:, 2:] / others[:, :2]
     return np.sqrt((np.square(slope * size) / 12 + np.square(offset)).sum(1))

@@ -13,8 +13,10 @@ from ..nets.given import Given
 def predict(
     model: Pi3, images: Tensor, dtype: torch.dtype | None = None, given: Given | None = None
 ) -> dict[str, Tensor]:
-    """The output for images (B, N, 3, H, W) in [0, 1], in `dtype` where possible. given: conditions
-    for Pi3X, for a single scene; lengths then have their unit.
+    """Runs the model on `images` (B, N, 3, H, W) in [0, 1], under autocast to `dtype` if given.
+
+    given: Pi3X conditions for a single scene. The output then has the length unit of the given
+    depth or poses.
     """
     known = [given.conditions(images.device)] if given else []  # in float32
     # Autocast's cache would hold a second copy of the weights
@@ -26,15 +28,15 @@ def predict(
 def predict_scene(
     model: Pi3, images: np.ndarray, dtype: torch.dtype | None, given: Given | None = None
 ) -> dict[str, np.ndarray]:
-    """`predict` for images (N, H, W, 3) uint8 of one scene, as arrays without its axis."""
+    """Runs `predict` on one scene's images (N, H, W, 3) uint8. Returns unbatched NumPy arrays."""
     batch = torch.from_numpy(images).to(model.device).movedim(-1, 1)[None]
     return as_arrays(predict(model, batch.float() / 255, dtype, given))
 
 
 def finite_views(out: dict[str, np.ndarray]) -> np.ndarray:
-    """Which views (N,) have a finite pose and confidence, and finite points where confident."""
+    """Returns the mask (N,) of views whose pose, confidence and confident points are all finite."""
     is_finite = np.array([np.isfinite(pose).all() for pose in out["camera_poses"]], bool)
-    for view, points in enumerate(out.get("local_points", ())):  # all at once take much memory
+    for view, points in enumerate(out.get("local_points", ())):  # one at a time, to save memory
         if "conf" in out:
             is_finite[view] &= not np.isnan(out["conf"][view]).any()
             points = points[confident(torch.tensor(out["conf"][view])).numpy()]

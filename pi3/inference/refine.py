@@ -1,10 +1,11 @@
-"""Cameras and points made to fit what the images share, by bundle adjustment.
+"""Refines the predicted cameras and points by bundle adjustment on feature matches.
 
-A network's cameras are rough, those of a small one most of all. SIFT finds the same points in
-several images, and bundle.py adjusts the cameras to them, with the lenses that camera_model.py
-chooses. In the end the network's depth is bent towards the points.
+Predicted cameras are inexact, especially with a small network. SIFT matches keypoints across the
+images, camera_model.py chooses the intrinsics, and bundle.py fits the cameras to the matches.
+Finally, the network's depth is smoothly warped towards the adjusted 3-D points.
 
-Poses are world-to-camera here. N views, n sights of P points.
+Poses are world-to-camera here. There are N views, P points and n observations ("sights").
+A "lens" is fx, fy, cx, cy: see lenses.py.
 """
 
 from collections.abc import Callable, Hashable, Iterable, Sequence
@@ -28,15 +29,15 @@ from .lenses import NO_CAMERA, NOISE, Known, fit_intrinsics, intrinsics_of, lens
 from .lenses import numbered, plain_lenses, simplest, sure_points, with_intrinsics, with_known
 from .network import finite_views
 
-PIXELS = 307_200  # of the images in which SIFT looks, at most
-FEATURES = 2000  # of an image, at most
-RANSAC_ERROR = 1.0  # in pixels, of matches that two views share
-FEWEST = 12  # matches of two views
-BEND_REACH = 0.1  # of an image's width: how far around a point the network's depth is bent
-_PARALLAX = 10.0  # median of a view, in pixels, from which the matches determine its depth
-TRIALS = 40  # views that are joined in all, as several are tried as the first
-MOST_VIEWS = 30  # by default: the time grows with their square
-BAR = {"delay": 1, "leave": False}  # options of tqdm: seconds until it appears; it goes at the end
+PIXELS = 307_200  # images are resized to this pixel count for SIFT, before any crop
+FEATURES = 2000  # maximum number of keypoints per image
+RANSAC_ERROR = 1.0  # inlier threshold in pixels, for verifying the matches of two views
+FEWEST = 12  # minimum number of matches between two views
+BEND_REACH = 0.1  # radius of the depth correction around a point, as a fraction of the image width
+_PARALLAX = 10.0  # median parallax in pixels above which the matches determine a view's depth
+TRIALS = 40  # budget of view registrations: TRIALS // N starting views are tried, at least one
+MOST_VIEWS = 30  # default limit on the number of views, as the time grows quadratically
+BAR = {"delay": 1, "leave": False}  # tqdm options: show the bar after 1 s, and clear it at the end
 
 
 def refine(
@@ -47,20 +48,24 @@ def refine(
     intrinsics: Known = None,
     warn: Callable[[str], object] | None = print,
 ) -> dict[str, np.ndarray]:
-    """The output of `Pi3.infer` for images (H, W, 3) uint8 with better cameras and points, or as it
-    is where the images have too little in common. Only confident pixels are matched and fitted.
-    whole: the shape of the images that the network saw uncropped; by default the first one's.
-    intrinsics: (3, 3) for each view's point map, None where unknown; these are kept.
-    warn: gets a line where the camera model does not fit, or the images do not determine a focal
-    length; None saves the time of finding out.
+    """Refines the cameras and points in `out`, the output of `Pi3.infer` for `images`.
 
-    Views with equal `camera_ids` share a focal length; by default those of one image size do. Their
-    pixels are square and their principal point is the centre, unless the network predicts otherwise
-    and the matches confirm it. Adds "intrinsics" (N, 3, 3), in pixels of the point maps, which lie
-    on their rays, and "matched" (N,), false for views that share no point with another one and keep
-    the network's pose.
+    Only confident pixels are matched and fitted. Returns `out` unchanged if the images have too few
+    matches.
+
+    images: each (H, W, 3) uint8.
+    camera_ids: views with equal ids share a focal length. By default, equal-sized images do.
+    whole: the shape of the images that the network saw uncropped; by default the first one's.
+    intrinsics: known (3, 3) intrinsics of each view's point map, or None. Known ones stay fixed.
+    warn: called with a message if the camera model does not fit, or if the images do not determine
+        a focal length. None skips these checks and saves their time.
+
+    Assumes square pixels and a central principal point, unless the network predicts otherwise and
+    the matches confirm it. The result has two extra keys:
+    "intrinsics": (N, 3, 3), in pixels of the point maps. The refined points lie on their rays.
+    "matched": (N,), false for views without matches, which keep the network's pose.
     """
-    if not finite_views(out).all():  # the failure must stay visible
+    if not finite_views(out).all():  # do not hide a non-finite prediction from the caller
         return out
     points = np.stack(list(sure_points(out)))
     views = len(points)
@@ -72,7 +77,7 @@ def refine(
         shapes.append(image.shape)
         found, size = _find_features(image, window(image.shape, whole or shapes[0], grid))
         column, row = pixels(found[0], size, points.shape[:3])
-        is_sure = np.isfinite(points[view, row, column, 2])  # not on the sky, or on what moves
+        is_sure = np.isfinite(points[view, row, column, 2])  # excludes sky and moving objects
         features.append(found if is_sure.all() else (found[0][is_sure], found[1][is_sure]))
         sizes.append(size)
     if not shapes:
@@ -101,7 +106,7 @@ def refine(
     if not len(sights.view):
         return out
 
-    # A prediction that already fits the matches keeps its lenses, and its depth counts for more
+    # If the prediction already fits the matches, keep its intrinsics and give its depth more weight
     lenses = plain
     error = camera_model.confirmed_error(first.with_lenses(own), first.with_lenses(plain), sights)
     if error is not None:
@@ -109,7 +114,7 @@ def refine(
         lenses = simplest(own, plain, camera.tolist(), size, tolerance)
         lenses[is_known] = own[is_known]
         first = first._replace(depth_error=camera_model.confirmed_depth_error(error))
-    if lenses is not plain:  # verifying with those has rejected correct matches
+    if lenses is not plain:  # verify again: the plain lenses may have rejected correct matches
         again = find_sights(features, size, depth, lenses, is_calibrated)
         sights = again if len(again.view) else sights
     is_rough &= ~is_known & (lenses is plain)
@@ -143,8 +148,10 @@ def refine(
 
 
 def _find_features(image: np.ndarray, seen: Window) -> tuple[tuple, np.ndarray]:
-    """What `sift` finds in the window of an image that the network saw, and the window's width and
-    height. Both are in square pixels, of which the whole image would have PIXELS.
+    """Runs `sift` on the window `seen` of the image, which is the part that the network saw.
+
+    Returns (keypoints, descriptors) and the window's (width, height). Keypoints and size are in
+    square pixels, at the scale where the whole image has PIXELS pixels.
     """
     zoom = (PIXELS / (image.shape[0] * image.shape[1])) ** 0.5
     size = zoom * np.subtract(seen[2:], seen[:2])
@@ -162,10 +169,14 @@ def find_sights(
     focal: float | np.ndarray,
     is_calibrated: bool = True,
 ) -> Sights:
-    """The points that several images share. depth: (N, h, w); size, focal: of all or of each, or
-    lenses (N, 4) for the latter; is_calibrated: see `find_links`.
+    """Matches the features, links the matches into tracks, and returns their observations.
+
+    size: image width and height, shared or per view.
+    depth: (N, h, w).
+    focal: one shared focal length, one per view, or lenses (N, 4).
+    is_calibrated: see `find_links`.
     """
-    first = np.cumsum([0] + [len(places) for places, _ in features])  # all features are numbered
+    first = np.cumsum([0] + [len(places) for places, _ in features])  # index offset of each image
     places = np.concatenate([places for places, _ in features])
     view_of = np.repeat(np.arange(len(features)), np.diff(first))
     sizes = np.broadcast_to(size, (len(features), 2))[view_of]
@@ -180,7 +191,7 @@ def find_sights(
     point = sparse.csgraph.connected_components(links, directed=False)[1]
     seen = np.unique([a, b])
     view = view_of[seen]
-    # A point that is twice in one image comes from a wrong match.
+    # A track with two keypoints in the same image contains a wrong match: drop it.
     keys = point[seen] * len(features) + view
     _, inverse, counts = np.unique(keys, return_inverse=True, return_counts=True)
     kept = ~np.isin(point[seen], point[seen][counts[inverse] > 1])
@@ -192,7 +203,7 @@ def find_sights(
 
 
 def pixels(places: np.ndarray, size: np.ndarray, shape: tuple[int, ...]) -> np.ndarray:
-    """Columns and rows (2, n), in depth maps (N, h, w), of places in images of this size."""
+    """Maps positions in images of `size` to (column, row) (2, n) in maps of `shape` (N, h, w)."""
     return (places * shape[:0:-1] / size).astype(int).T
 
 
@@ -203,9 +214,12 @@ def find_links(
     focal: float,
     is_calibrated: bool = True,
 ) -> np.ndarray:
-    """Numbers (2, n) of features that two images share. first: number of the first feature of each
-    image; places: of all features, from the middle; is_calibrated: false verifies matches without
-    the focal length. With `base` on a zoom of 1.6, that raises AUC@30 from 37 to 61 %.
+    """Returns the geometrically verified matches of all image pairs, as feature indices (2, n).
+
+    first: index of each image's first feature.
+    places: positions of all features, relative to the principal point.
+    is_calibrated: if false, verifies with a fundamental matrix, which needs no focal length. With
+        `base` on a 1.6x zoom, that raises AUC@30 from 37 to 61 %.
     """
     pairs = []
     in_image = np.concatenate([found for found, _ in features])
@@ -213,7 +227,7 @@ def find_links(
     for i, j in progress_bar(list(combinations(range(len(features)), 2)), "match images", **BAR):
         pair = np.stack(matched(features[i], features[j])) + first[[i, j], None]
         way = np.linalg.norm(in_image[pair[0]] - in_image[pair[1]], axis=1)
-        # What stands still while the rest moves is fixed to the camera, or drawn over the image.
+        # Keypoints that stay still while others move are attached to the camera, or are overlays.
         if (way > 5).sum() > 0.3 * len(way):
             still[pair[:, way < 1.5]] = True
         pairs.append(pair)
@@ -233,7 +247,7 @@ def find_links(
 
 
 def _fundamental_inliers(a: np.ndarray, b: np.ndarray) -> np.ndarray:
-    """Which matches (n,) between places (n, 2) fit one fundamental matrix."""
+    """Returns the inlier mask (n,) of a fundamental matrix fitted to matches `a`, `b` (n, 2)."""
     matrix, fits = cv2.findFundamentalMat(a, b, cv2.USAC_MAGSAC, RANSAC_ERROR, 0.999)
     return np.zeros(len(a), bool) if matrix is None else fits[:, 0] > 0
 
@@ -241,16 +255,16 @@ def _fundamental_inliers(a: np.ndarray, b: np.ndarray) -> np.ndarray:
 def bends(
     cameras: Cameras, points: np.ndarray, sights: Sights, size: np.ndarray, shape: tuple[int, ...]
 ) -> np.ndarray:
-    """Factors (N, h, w) that bend the network's depth towards the points around their places."""
+    """Returns smooth factors (N, h, w) that pull the network's depth towards the fitted points."""
     errors = errors_of(cameras, points, sights)
-    weights = 1 / (1 + np.square(errors).sum(1))  # what fits badly hardly counts
-    # Without parallax a point's depth is noise: such views are bent only towards each other.
+    weights = 1 / (1 + np.square(errors).sum(1))  # downweights outliers
+    # Without parallax, triangulated depth is noise: such views are only pulled towards each other.
     moved = parallax(cameras, sights)[sights.point]
     doubt = 1 - np.square(medians(moved, sights.view.tolist()) / _PARALLAX).clip(max=1)
     errors[:, 2] -= doubt * sights.means(errors)[sights.point, 2]
     size = np.broadcast_to(size, (shape[0], 2))[sights.view]
     column, row = pixels(sights.place + (size - 1) / 2, size, shape)
-    sums = np.zeros((2, *shape))  # of the logarithms, and of their weights
+    sums = np.zeros((2, *shape))  # weighted log depth corrections, and their weights
     np.add.at(sums[0], (sights.view, row, column), weights * cameras.depth_error * errors[:, 2])
     np.add.at(sums[1], (sights.view, row, column), weights)
     reach = BEND_REACH * shape[2]

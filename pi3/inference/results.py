@@ -1,4 +1,4 @@
-"""The files that infer.py writes, but for the COLMAP project: see colmap.py."""
+"""The files that infer.py writes. For the COLMAP project, see colmap.py."""
 
 from collections.abc import Iterable
 from functools import partial
@@ -19,20 +19,23 @@ from ..nets.edges import point_normals
 from .chunks import world_points
 from .lenses import NO_CAMERA, fit_intrinsics, sure_points
 
-PICTURES = ("overview.jpg", "cameras.png")  # that infer.py writes beside cameras.npz
+PICTURES = ("overview.jpg", "cameras.png")  # previews that infer.py writes next to cameras.npz
 
 Arrays = dict[str, np.ndarray]
 
 
 def scene_item(out: Path, names: Iterable[str] | None) -> Item:
-    """The files for images of these names; None: for the frames of a video."""
+    """Returns the `Item` for a scene's result files. names: the image names; None for a video."""
     files = ["cameras.npz", "points.ply", *PICTURES, *(f"depth/{it}.png" for it in names or ())]
     frames = ["depth/" + 6 * "[0-9]" + ".png"] if names is None else []
     return Item("scene", files, frames, partial(_unrecorded, out))
 
 
 def _unrecorded(out: Path) -> list[str]:
-    """The results of a version without records. Measured depth is not drawn in colours."""
+    """Lists the result files of older versions, which kept no record of their outputs.
+
+    Only colourized PNGs in depth/ count as results, so measured depth is never included.
+    """
     with blame(out), np.load(out / "cameras.npz") as arrays:
         if not {"names", "camera_to_world"} <= set(arrays):
             return []
@@ -52,17 +55,21 @@ def _is_preview(path: Path) -> bool:
 def write_scene(
     folder: Path, out: Arrays, about: Arrays, images: np.ndarray, most: int, unit: str
 ) -> tuple[Arrays, tuple[np.ndarray, np.ndarray, np.ndarray]]:
-    """Write cameras.npz, points.ply and the previews. Returns the arrays of the first, and the
-    points, colours and poses of the second.
+    """Writes cameras.npz, points.ply and the previews.
 
-    out: the network's output. about: "names", "keep" (N, H, W) and what else cameras.npz gets.
-    images: (N, H, W, 3) uint8. most: points in the cloud. unit: of lengths, for the colour scale.
+    out: the network's output.
+    about: extra arrays for cameras.npz, including "names" and the mask "keep" (N, H, W).
+    images: (N, H, W, 3) uint8.
+    most: the maximum number of points in the cloud.
+    unit: the length unit shown on the colour scale.
+
+    Returns the arrays of cameras.npz, and the cloud's (points, colours, poses).
     """
     names, keep = about["names"].tolist(), about["keep"]
     depth, poses = out["local_points"][..., 2], out["camera_poses"]
     points, colours, normals = _cloud(out, images, keep, most)
     write_ply(folder / "points.ply", points, colours, normals)
-    K, misfit = out.get("intrinsics"), np.zeros(len(depth))  # known, or of the refinement
+    K, misfit = out.get("intrinsics"), np.zeros(len(depth))  # K is set if given or refined
     if K is None:
         K, misfit = fit_intrinsics(sure_points(out))
         _tell_misfit(float(misfit.mean()))
@@ -87,7 +94,7 @@ def write_scene(
 
 
 def _tell_misfit(misfit: float) -> None:
-    """Say so if cameras.npz cannot hold the network's points, as they fit no pinhole camera."""
+    """Prints a note if the points fit a pinhole camera poorly; raises ValueError if not at all."""
     if not misfit < NO_CAMERA:
         raise ValueError("the predicted points fit no camera: check the weights")
     if misfit >= 0.01:
@@ -116,8 +123,9 @@ def _cloud(out: Arrays, images: np.ndarray, keep: np.ndarray, most: int) -> list
 
 
 def world_normals(points: np.ndarray, mask: np.ndarray, pose: np.ndarray) -> np.ndarray:
-    """Unit normals (n, 3) in the world of a view's local points in `mask` (H, W), facing their
-    camera. A point without neighbours gets the direction to the camera.
+    """Returns world-space unit normals (n, 3) for a view's local `points` in `mask` (H, W).
+
+    The normals face the camera. A point without neighbours gets the direction to the camera.
     """
     normals = point_normals(torch.from_numpy(points), torch.from_numpy(mask))[0].numpy()[mask]
     to_camera = -points[mask] / np.linalg.norm(points[mask], axis=1, keepdims=True)
@@ -129,7 +137,10 @@ def world_normals(points: np.ndarray, mask: np.ndarray, pose: np.ndarray) -> np.
 def overview(
     images: np.ndarray, maps: list[np.ndarray], names: list[str], depth: np.ndarray, unit: str
 ) -> np.ndarray:
-    """Up to four images over their maps of depth; depth: all that is shown in them; unit: of it."""
+    """Draws up to four images above their colourized depth `maps`.
+
+    depth: all depth values, which set the range of the colour scale. unit: their length unit.
+    """
     shown = np.linspace(0, len(images) - 1, min(4, len(images))).astype(int)
     pictures = {names[i]: images[i] for i in shown}
     text = "" if unit else ", up to scale"

@@ -1,5 +1,6 @@
-"""How weights are to be run, and how their training has scored them. They store both under the key
-"inference": see common/options/settings.py.
+"""Inference settings and the validation protocol, which a checkpoint stores under "inference".
+
+See common/options/settings.py.
 """
 
 import hashlib
@@ -21,16 +22,17 @@ if TYPE_CHECKING:  # infer.py imports no training code
     from ..dataset import Mixture
     from ..readers import Reader
 
-DEFAULTS = {"refine": False, "edge": "depth_normal"}  # of weights that store none
-_NAMES = 1000  # of sequences, by which a held-out set is recognised
+DEFAULTS = {"refine": False, "edge": "depth_normal"}  # for checkpoints that store no settings
+_NAMES = 1000  # number of sequence names that are hashed to identify a validation set
 
 
 def of_run(
     cfg: Config, saved: Saved | None, held_out: dict[str, "Mixture"], published: bool = True
 ) -> dict[str, Any]:
-    """The settings that a run stores: those of the weights that it starts or resumes from, and
-    under "table" what eval.py needs to score the samples of its validation again. published: see
-    `eval.validate`.
+    """Returns the settings that a run stores in its checkpoints.
+
+    They are inherited from the initial or resumed weights. The extra key "table" holds what eval.py
+    needs to reproduce the run's validation. published: see `eval.validate`.
     """
     about = {}
     if saved is not None:
@@ -50,36 +52,37 @@ def of_run(
             "mask_prob": reader.mask_prob,
         }
         table |= {} if published else {"published": False}
-        if not (saved and saved.resumes and saved.record.first_format < 10):  # as it began
+        # A resumed run from before checkpoint format 10 keeps validating on depth edges too
+        if not (saved and saved.resumes and saved.record.first_format < 10):
             table["without_edges"] = True
         found.setdefault("table", []).append(table)
     return found
 
 
 def leaves_out_edges(stored: dict[str, Any]) -> bool:
-    """Whether a run validates without the labels at depth edges, as those begun since 0.16 do."""
+    """Returns whether validation ignores labels at depth edges, as in runs started since 0.16."""
     return any("without_edges" in table for table in stored.get("table", []))
 
 
 def of_model(model: object) -> dict[str, Any]:
-    """The settings that `load_model` has found; none for a caller's own network."""
+    """Returns the settings that `load_model` attached to `model`; {} for any other model."""
     return getattr(model, "inference_settings", {})
 
 
 def kept(stored: dict[str, Any]) -> dict[str, Any]:
-    """Those of the settings that hold for whatever is made of these weights."""
+    """Returns the settings that carry over to derived weights, such as fine-tuned or exported."""
     return {key: value for key, value in stored.items() if key in DEFAULTS}
 
 
 def validation_size(cfg: Config) -> tuple[int, int]:
-    """Width and height of the views that a training scores."""
+    """Returns the width and height of a run's validation images."""
     width, height = cfg.val.resolution or cfg.data.resolution or VALIDATION_SIZE
     return width, height
 
 
 def table_note(stored: dict[str, Any], cfg: Config) -> str:
     """For log.txt: how eval.py reproduces a run's validation."""
-    if "table" not in stored:  # a copy of an earlier train.py
+    if "table" not in stored:  # called by a copy of train.py from an earlier version
         return ""
     width, height = validation_size(cfg)
     note = (
@@ -94,8 +97,10 @@ def table_note(stored: dict[str, Any], cfg: Config) -> str:
 def find_table(
     stored: dict[str, Any], reader: "Reader", asked: bool | None
 ) -> dict[str, Any] | None:
-    """How a run has scored these sequences; None if it has not. asked: --table, which takes the
-    run's first set for other sequences, or --no-table.
+    """Returns the validation settings stored for the sequences of `reader`, or None.
+
+    asked: True (--table) falls back to the settings of the run's first validation set. False
+    (--no-table) always returns None.
     """
     tables = stored.get("table", [])
     if asked and not tables:
@@ -110,7 +115,7 @@ def find_table(
 
 
 def _digest(reader: "Reader") -> str:
-    """Of the number of sequences and their names, wherever they lie."""
+    """Hashes the number of sequences and their names, independently of the data set's location."""
     names = [reader.name(item) for item in range(min(len(reader), _NAMES))]
     return hashlib.sha256(repr((len(reader), names)).encode()).hexdigest()[:16]
 
@@ -123,12 +128,12 @@ def tell(stored: dict[str, Any], args: Namespace, *keys: str) -> None:
 
 
 def chosen(stored: dict[str, Any], args: Namespace) -> dict[str, Any]:
-    """For each setting the option, or else the value of the weights, or else the default."""
+    """Resolves each setting: the command line first, then the checkpoint, then the default."""
     return settings.choose(DEFAULTS, stored, vars(args))
 
 
 def refines(stored: dict[str, Any], args: Namespace, views: int) -> bool:
-    """Whether to refine so many views. Beyond MOST_VIEWS it takes --refine."""
+    """Returns whether to refine. More than MOST_VIEWS views need an explicit --refine."""
     return chosen(stored, args)["refine"] and (bool(args.refine) or views <= MOST_VIEWS)
 
 

@@ -1,10 +1,10 @@
-"""What Pi3X may know of views beside their images: depth, viewing rays and poses, each of any view.
+"""Pi3X's optional conditioning inputs: depth, viewing rays and poses, each for any subset of views.
 
-Neither size nor frame of a scene reaches the network: lengths are in a unit of the scene's own, and
-poses relative to one of its cameras.
+The network sees neither the scale nor the world frame of a scene: lengths are normalized per scene,
+and poses are relative to one of the scene's cameras.
 
-B scenes, N views. Masks (B, N), of the views of which something is known, are arrays of numpy, so
-that no device is asked how many there are.
+B scenes, N views. The masks (B, N) mark the views that have an input. They are NumPy arrays, so
+that counting those views needs no device synchronization.
 """
 
 from typing import NamedTuple
@@ -16,23 +16,23 @@ from torch import Tensor
 from .geometry import make_poses, unproject
 from .host import in_float32
 
-STATIC = 0.02  # cameras that all lie nearer than that to the first one count as one place
+STATIC = 0.02  # cameras count as static if all are within this distance of the first one
 
 
 class Known(NamedTuple):
-    """What is known of n views of a batch."""
+    """One conditioning input, for the n views of a batch that have it."""
 
     value: Tensor  # (n, ...)
-    views: Tensor  # (n,), their numbers, scene after scene
-    counts: list[int]  # how many of them each scene has that has any
-    weight: float  # 1; 0: see `known`
+    views: Tensor  # (n,), indices into the flattened B * N views
+    counts: list[int]  # number of these views per scene, omitting scenes with none
+    weight: float  # 1, or 0 for a placeholder view: see `known`
 
 
 class Conditions(NamedTuple):
-    """What the network takes. None: no view has it."""
+    """The network's conditioning inputs. A field is None if no view has that input."""
 
-    depth: Known | None  # (n, 2, H, W): in the scene's unit, and 1 where it is known
-    rays: Known | None  # (n, 2, H, W): x and y of the point with z = 1 that a pixel sees
+    depth: Known | None  # (n, 2, H, W): depth in the scene's unit, and its valid mask
+    rays: Known | None  # (n, 2, H, W): x and y of each pixel's ray at z = 1
     poses: Known | None  # (n, 4, 4): camera-to-world, in the scene's unit
 
 
@@ -47,11 +47,17 @@ def prepare(
     noise: Tensor | None = None,
     training: bool = False,
 ) -> Conditions:
-    """depths (B, N, H, W) along z, 0 where it is unknown; rays (B, N, H, W, 2), see `rays_of`;
-    poses (B, N, 4, 4) camera-to-world. masks: of each that is given, by its name.
+    """Normalizes depths, rays and poses, and packs them as `Conditions`.
 
-    For training: factors (B,) of the units; noise (B, N, 4, 4), rotations and translations that are
-    applied to the poses; `training`, see `known`.
+    masks: a view mask (B, N) for each given input, keyed by the argument's name.
+    depths: (B, N, H, W) along z, 0 where unknown.
+    rays: (B, N, H, W, 2), see `rays_of`.
+    poses: (B, N, 4, 4), camera-to-world.
+
+    For training only:
+    depth_factor, pose_factor: (B,), multiply the units that depths and poses are divided by.
+    noise: (B, N, 4, 4), rotations and translations that perturb the poses.
+    training: see `known`.
     """
     found: dict[str, Known | None] = dict.fromkeys(("depth", "rays", "poses"))
     unit = torch.ones(())
@@ -63,7 +69,7 @@ def prepare(
     if rays is not None:
         found["rays"] = known(rays.movedim(-1, 2), masks["rays"], training)
     if poses is not None:
-        alone = masks["poses"].sum(1, keepdims=True) < 2  # one pose says nothing
+        alone = masks["poses"].sum(1, keepdims=True) < 2  # a single pose carries no information
         posed = masks["poses"] & ~alone
         mask = on_device(posed, poses)
         relative = relative_poses(poses, mask, unit.to(poses), with_depth, pose_factor)
@@ -75,13 +81,15 @@ def prepare(
 
 
 def on_device(array: np.ndarray | np.generic, other: Tensor) -> Tensor:
-    """An array as a tensor beside another one, without waiting."""
+    """Copies `array` to the device of `other` without blocking."""
     return torch.tensor(array).to(other.device, non_blocking=True)
 
 
 def known(values: Tensor, mask: np.ndarray, training: bool) -> Known | None:
-    """The values (B, N, ...) of the views in a mask. In training, where all processes wait for the
-    gradient of every weight, the first view stands with weight 0 where there are none.
+    """Selects the views in `mask` from `values` (B, N, ...). Returns None if the mask is empty.
+
+    In training, an empty mask selects the first view with weight 0 instead, because all ranks wait
+    for a gradient of every parameter.
     """
     numbers = np.flatnonzero(mask)
     counts = [count for count in mask.sum(1).tolist() if count]
@@ -95,8 +103,10 @@ def known(values: Tensor, mask: np.ndarray, training: bool) -> Known | None:
 
 
 def rays_of(intrinsics: Tensor, height: int, width: int) -> Tensor:
-    """Intrinsics (..., 3, 3) in pixels -> (..., H, W, 2), x and y of the point with z = 1 that each
-    pixel sees, half a pixel off, as the published weights were trained.
+    """Converts intrinsics (..., 3, 3) in pixels to rays (..., H, W, 2): x and y at z = 1.
+
+    The ray of pixel (u, v) passes through (u + 0.5, v + 0.5), because the published weights were
+    trained with that half-pixel offset.
     """
     ones = intrinsics.new_ones(*intrinsics.shape[:-2], height, width)
     moved = intrinsics.clone()
@@ -111,7 +121,7 @@ def depth_unit(depths: Tensor) -> Tensor:
 
 
 def relative_depth(depths: Tensor, unit: Tensor) -> Tensor:
-    """(B, N, 2, H, W): depth in units (B,), and 1 where it is known."""
+    """Returns (B, N, 2, H, W): the depth divided by `unit` (B,), and its valid mask."""
     depth = depths / (unit[:, None, None, None] + 1e-8)
     return torch.stack((depth, (depth > 0).float()), 2)
 
@@ -123,14 +133,17 @@ def relative_poses(
     with_depth: Tensor | None = None,
     factor: Tensor | float = 1.0,
 ) -> Tensor:
-    """Poses (B, N, 4, 4), relative to the first one in the mask, in units (B,) or (). In a scene
-    without depth (B,) the mean distance to the first camera becomes 1 / factor, if they move.
+    """Returns `poses` (B, N, 4, 4) relative to the first view in `mask`.
+
+    Translations are divided by `unit`, (B,) or a scalar. If a scene has no depth (`with_depth`,
+    (B,)) and its cameras move, their mean distance to the first camera is scaled to 1 / factor.
     """
     scenes = torch.arange(len(poses), device=poses.device)
     first = mask.int().argmax(1)
     reference = poses[scenes, first][:, None]  # (B, 1, 4, 4)
     turn = reference[..., :3, :3].mT
-    place = poses[..., :3, 3:] - reference[..., :3, 3:]  # first: large numbers would be rounded
+    # Subtract before rotating, or large coordinates would lose precision
+    place = poses[..., :3, 3:] - reference[..., :3, 3:]
     place = (turn @ place)[..., 0] / unit.view(-1, 1, 1)
     others = mask & (torch.arange(mask.shape[1], device=mask.device) != first[:, None])
     distance = torch.where(others, place.norm(dim=-1), 0.0)

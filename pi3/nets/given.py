@@ -1,7 +1,7 @@
-"""What a user knows of images beside their pixels, brought to the images that Pi3X sees; and its
-lengths brought to the unit of what was given.
+"""User-supplied depth, intrinsics and poses for Pi3X inference.
 
-Depth, intrinsics and poses come as sequences with an entry for each image, None where unknown.
+Adapts them to the resized views that Pi3X sees, and rescales the output to the user's length unit.
+Each input is a sequence with one entry per image, None where unknown.
 """
 
 from collections.abc import Sequence
@@ -19,33 +19,35 @@ PerImage = Sequence[np.ndarray | Tensor | None] | np.ndarray | Tensor | None
 
 
 class Given(NamedTuple):
-    """What is known of the N views of a scene, on the CPU: "depths" (1, N, h, w), "rays" (1, N, h,
-    w, 2), "poses" (1, N, 4, 4), each with a mask (1, N) of the views of which it is known.
+    """The user-supplied inputs for the N views of a scene, on the CPU.
+
+    values: "depths" (1, N, h, w), "rays" (1, N, h, w, 2) and "poses" (1, N, 4, 4).
+    masks: for each of these, a mask (1, N) of the views that have it.
     """
 
     values: dict[str, Tensor]
     masks: dict[str, np.ndarray]
-    keeps_unit: bool = True  # the output gets it
+    keeps_unit: bool = True  # rescale the output to the unit of these inputs
 
     def part(self, start: int, stop: int) -> "Given":
-        """That of consecutive views."""
+        """Returns the inputs of the views from `start` up to, but excluding, `stop`."""
         return self.select(slice(start, stop))
 
     def select(self, views: list[int] | slice) -> "Given":
-        """That of some of the views."""
+        """Returns the inputs of the selected `views`."""
         values = {name: value[:, views] for name, value in self.values.items()}
         masks = {name: mask[:, views] for name, mask in self.masks.items()}
         return self._replace(values=values, masks=masks)
 
     def conditions(self, device: torch.device) -> Conditions | None:
-        """As the network takes it."""
+        """Returns the inputs as the network's `Conditions`, or None if no view has any."""
         if not any(mask.any() for mask in self.masks.values()):
             return None
         values = {name: value.to(device) for name, value in self.values.items()}
         return prepare(self.masks, values.get("depths"), values.get("rays"), values.get("poses"))
 
     def rescale(self, out: dict[str, Tensor]) -> dict[str, Tensor]:
-        """The network's output with lengths in the unit of the given depth, or else poses."""
+        """Rescales the network's output to the unit of the given depth, or else of the poses."""
         if not self.keeps_unit:
             return out
         scale = self.scale_of(out)
@@ -54,7 +56,7 @@ class Given(NamedTuple):
         return out | lengths | {"camera_poses": poses, "metric": scale * out["metric"]}
 
     def scale_of(self, out: dict[str, Tensor]) -> Tensor:
-        """What lengths of an output must be multiplied by, (1,)."""
+        """Returns the factor (1,) that converts the lengths in `out` to the given unit."""
         depth = out["local_points"][..., 2]
         if "depths" in self.values and self.values["depths"].any():
             chosen = self.values["depths"] > 0
@@ -79,9 +81,12 @@ def known_views(
     intrinsics: PerImage = None,
     poses: PerImage = None,
 ) -> Given:
-    """shapes (H, W, ...) of the images that became views of `size`, (width, height). Depth maps of
-    any resolution, 0 or not finite where unknown; intrinsics (3, 3) for the image, pixel centres at
-    whole numbers; camera-to-world poses (4, 4), OpenCV's axes, in the unit of the depth.
+    """Builds a `Given` from per-image inputs, cropped and resized like the images.
+
+    shapes: (H, W, ...) of the original images. size: (width, height) of the network's views.
+    depths: maps of any resolution, 0 or non-finite where unknown.
+    intrinsics: (3, 3) for the original image, with pixel centres at integer coordinates.
+    poses: (4, 4) camera-to-world, with OpenCV's axes, in the same unit as the depth.
     """
     windows = [window(shape, shapes[0], size) for shape in shapes]
     columns, rows = size
@@ -109,12 +114,12 @@ def known_views(
     given = {name: entry for name, entry in known.items() if entry is not None}
     masks = {name: np.array([[x is not None for x in entry]]) for name, entry in given.items()}
     if "depths" in given:
-        masks["depths"] = np.array([[view.any() for view in maps]])  # an empty map tells nothing
+        masks["depths"] = np.array([[view.any() for view in maps]])  # empty maps count as unknown
     return Given({name: values[name][None] for name in given}, masks)
 
 
 def entries(name: str, values: PerImage, count: int) -> list[tuple[int, np.ndarray]]:
-    """(number of the image, what is known of it)."""
+    """Returns (image index, array) for each entry of `values` that is not None."""
     if values is None:
         return []
     if len(values) != count:
@@ -126,8 +131,11 @@ def entries(name: str, values: PerImage, count: int) -> list[tuple[int, np.ndarr
 def resize_depth(
     depth: np.ndarray, shape: tuple[int, ...], seen: Window, size: tuple[int, int]
 ) -> np.ndarray:
-    """The part (h, w) of an image's depth that a view shows, by nearest neighbour; 0 if unknown."""
-    y, x = np.divide(depth.shape, shape[:2])  # pixels of the map in one of the image
+    """Crops `depth` to the window `seen` and resizes it to (h, w) by nearest neighbour.
+
+    Unknown depth becomes 0.
+    """
+    y, x = np.divide(depth.shape, shape[:2])  # depth-map pixels per image pixel
     if not abs(x / y - 1) < 0.02:
         raise ValueError(
             f"a depth map of shape {depth.shape} does not match an image of {shape[:2]}"

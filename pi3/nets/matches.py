@@ -1,19 +1,19 @@
-"""Where patches lie in the other views, by what the encoder finds in them."""
+"""Soft patch correspondences between views, from the similarity of encoder features."""
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-SHARPNESS = 20.0  # of the choice among patches, by the cosine of their tokens
-UNIT = 0.1  # of displacements, as a share of the longer side
+SHARPNESS = 20.0  # inverse temperature of the softmax over the tokens' cosine similarities
+UNIT = 0.1  # unit of the displacements, as a fraction of the longer image side
 _PAIRS = 64  # pairs of views compared at once; with more views than this, one view against all
 
 
 class Matches(nn.Module):
-    """Embeds how far each patch moves to the patches like it in the other views, on average.
+    """Embeds each patch's mean displacement to similar patches in the other views.
 
-    A small network learns to match views only after thousands of steps. With these displacements it
-    starts from there: after 600 steps on generated scenes, AUC@30 was 18 instead of 7 %, once.
+    A small network needs thousands of steps to learn to match views, and these displacements give
+    it a head start. In a single trial of 600 steps on generated scenes, AUC@30 rose from 7 to 18 %.
     """
 
     def __init__(self, dim: int):
@@ -29,9 +29,10 @@ class Matches(nn.Module):
 
 
 def displacements(patches: Tensor, h: int, w: int, in_parts: bool = True) -> Tensor:
-    """Tokens (B, N, L, C) -> mean ways (x, y) to the other views, and how sure: (B, N, L, 3).
+    """Returns each patch's mean displacement (x, y) to the other views, and a confidence.
 
-    in_parts: compare a few views at a time with all N, so that memory grows with N, not its square.
+    patches: tokens (B, N, L, C). The result is (B, N, L, 3).
+    in_parts: compare a few views at a time with all N, so that memory is linear in N.
     """
     y, x = torch.meshgrid(torch.arange(h), torch.arange(w), indexing="ij")
     place = torch.stack((x, y), -1).flatten(0, 1).to(patches) / (UNIT * max(h, w))

@@ -1,7 +1,7 @@
 """The pose block of Pi3X: attention among views whose cameras are known, after PRoPE.
 
-Half of the channels of each head are vectors of four numbers, which the matrix of the token's
-camera transforms. So queries meet keys by how two cameras stand to each other, in any frame.
+Half of each head's channels form 4-vectors, which are multiplied by the token's camera matrix.
+Attention therefore depends on the relative pose of two cameras, but not on the world frame.
 """
 
 import torch
@@ -22,7 +22,7 @@ class PoseAttention(Attention):
         poses = poses.float()
         q = self.q_norm(q).float()
         k = self.k_norm(k).float()
-        with torch.autocast(x.device.type, enabled=False):  # 16 bits would round places
+        with torch.autocast(x.device.type, enabled=False):  # camera positions need float32
             world_to_camera = inverse_poses(poses)
             q = transformed(q, world_to_camera.mT, turn).to(dtype)
             k = transformed(k, poses, turn).to(dtype)
@@ -34,28 +34,36 @@ class PoseAttention(Attention):
 
 
 class PoseBlock(DecoderBlock):
-    """What known cameras add to the tokens. Both branches see the same x, and none skips them."""
+    """Computes the update that known camera poses add to the tokens.
+
+    Attention and MLP both read the same input, and the block has no skip connection.
+    """
 
     def __init__(self, dim: int, num_heads: int):
         super().__init__(dim, num_heads)
         self.attn = PoseAttention(dim, num_heads, qk_norm=True)
-        self.attn.q_norm = nn.LayerNorm(dim // num_heads)  # plain: the poses act in float32
+        # Plain LayerNorm instead of HeadNorm, because the poses are applied in float32
+        self.attn.q_norm = nn.LayerNorm(dim // num_heads)
         self.attn.k_norm = nn.LayerNorm(dim // num_heads)
 
     def compile(self, *args: object, **options: object) -> None:
-        """Not: `counts` changes in every step, and each would have a graph of its own."""
+        """Does nothing: `counts` changes in every step, and each value would need its own graph."""
 
     def forward(self, x: Tensor, poses: Tensor, turn: Rope, counts: list[int]) -> Tensor:
-        """Patch tokens (n, h * w, C) of n views, scene after scene; their poses (n, 4, 4),
-        camera-to-world; `turn_by_place`; the number of these views in each scene.
+        """Returns the update for the patch tokens `x` (n, h * w, C) of n views, ordered by scene.
+
+        poses: (n, 4, 4), camera-to-world. turn: the RoPE tables from `turn_by_place`.
+        counts: the number of these views in each scene.
         """
         attended = self.attn(self.norm1(x), poses, turn, counts)
         return self.ls1(attended) + self.ls2(self.mlp(self.norm2(x)))
 
 
 def transformed(x: Tensor, matrices: Tensor, turn: Rope) -> Tensor:
-    """x (n, L, heads, d): in the first half of the channels each four numbers times their view's
-    matrix (n, 4, 4), in the second half turned by the token's place.
+    """Applies the camera transform and RoPE to `x` (n, L, heads, d).
+
+    In the first half of the channels, each 4-vector is multiplied by its view's matrix (n, 4, 4).
+    The second half is rotated according to the token's position.
     """
     vectors, others = x.chunk(2, -1)
     moved = vectors.reshape(len(x), -1, 4) @ matrices.mT
@@ -63,13 +71,16 @@ def transformed(x: Tensor, matrices: Tensor, turn: Rope) -> Tensor:
 
 
 def turn_by_place(h: int, w: int, head_dim: int, device: torch.device) -> Rope:
-    """As in the decoder, but columns come first, and the angles have the opposite sign."""
+    """Returns RoPE tables like the decoder's, but with columns first and negated angles."""
     places = token_positions(h, w, 0, device)
     return rope_tables(-places.flip(-1), head_dim // 2)
 
 
 def attend_within(q: Tensor, k: Tensor, v: Tensor, counts: list[int]) -> Tensor:
-    """Attention within each scene, whose views follow each other: all (n, L, heads, d)."""
+    """Runs attention separately for each scene, which has `counts[i]` consecutive views.
+
+    q, k, v and the result are (n, L, heads, d).
+    """
     out = []
     for scene in zip(*(part.split(counts) for part in (q, k, v)), strict=True):
         out.append(attend(*(part.flatten(0, 1)[None] for part in scene))[0])

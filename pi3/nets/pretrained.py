@@ -1,7 +1,7 @@
 """Find, read and load weights without common/, for plain.py. Identical in all five folders.
 
-What is wrong with a file is an OSError or a ValueError of one line. Nothing in a file is executed,
-except that PyTorch before 2.6 cannot guarantee that: see `_RISK`.
+A bad file raises an OSError or a ValueError with a one-line message. Loading executes no code from
+the file, although PyTorch before 2.6 cannot guarantee that: see `_RISK`.
 """
 
 import argparse
@@ -25,17 +25,18 @@ from torch import Tensor, nn
 FILES = ("model.safetensors", "model.pt", "pytorch_model.bin")  # in the order of preference
 _REMEDY = "use other weights; train.py checkpoints need tools/convert.py first (merges LoRA)"
 _RISK = "PyTorch before 2.6 can run code from a pickle file (CVE-2025-32434)"
-# The networks in the README's table, which are downloaded despite that
+# The models in the README's table. They are downloaded despite `_RISK`.
 _PUBLISHED = ("ZhengGuangze/LBM", "yyfz233/Pi3", "yyfz233/Pi3X", "Ruicheng/moge-vitl")
 _PUBLISHED += ("Ruicheng/moge-2-vitl", *(f"Ruicheng/moge-2-vit{size}-normal" for size in "sbl"))
 _PUBLISHED += ("flamehaze1115/wonder3d-v1.0", "lambdalabs/sd-image-variations-diffusers")
-_OLD_FORMAT = bytes.fromhex("8a0a6cfc9c46f9206aa85019")  # the magic number that such files pickle
+# The pickled magic number at the start of files in the format of PyTorch 1.5 and older
+_OLD_FORMAT = bytes.fromhex("8a0a6cfc9c46f9206aa85019")
 _warned: list[Path] = []
 SCALAR: Any = np.float64(0).__reduce__()[0]
 
 
 def _scalar_in(module: str) -> Callable[..., Any]:
-    """NumPy's constructor of scalars, under the name that NumPy 1 or 2 stores it by."""
+    """Returns NumPy's scalar constructor as `module`.scalar, its name in NumPy 1 or 2 pickles."""
 
     def scalar(*arguments: Any) -> Any:
         return SCALAR(*arguments)
@@ -45,15 +46,16 @@ def _scalar_in(module: str) -> Callable[..., Any]:
     return scalar
 
 
-# Official training files also hold their options and NumPy scalars
+# Allowed when unpickling: official checkpoints also contain training options and NumPy scalars
 HARMLESS: list[Any] = [argparse.Namespace, np.dtype, codecs.encode, set]
 HARMLESS += [_scalar_in("numpy.core.multiarray"), _scalar_in("numpy._core.multiarray")]
 HARMLESS += [type(np.dtype(kind)) for kind in "?ilqfd"]
 
 
 def find_file(name: str | Path, files: Sequence[str] = FILES) -> Path:
-    """The file that a name means: itself, or the first of `files` that a folder has. A name that is
-    not on disk is downloaded from Hugging Face, as owner/model or owner/model/file.
+    """Resolves `name` to a local file. For a folder, returns the first of `files` found in it.
+
+    A name that is not on disk is downloaded from Hugging Face, as owner/model or owner/model/file.
     """
     path = Path(name)
     if path.is_file():
@@ -70,10 +72,10 @@ def find_file(name: str | Path, files: Sequence[str] = FILES) -> Path:
 
 
 def download(repository: str, files: Sequence[str]) -> Path:
-    """The first of `files` that a model on Hugging Face has, in this machine's cache."""
+    """Downloads the first available of `files` from Hugging Face, and returns its cached path."""
     from huggingface_hub import errors, hf_hub_download, try_to_load_from_cache  # slow to import
 
-    # Cached files first: behind a firewall, asking for another one takes minutes
+    # Try cached files first: behind a firewall, a request for an uncached file takes minutes
     is_cached = lambda file: isinstance(try_to_load_from_cache(repository, file), str)
     reason = ""
     is_refused = lambda file: _is_risky(file) and repository not in _PUBLISHED
@@ -85,7 +87,7 @@ def download(repository: str, files: Sequence[str]) -> Path:
             return Path(hf_hub_download(repository, file))
         except Exception as error:  # whatever the HTTP library raises
             reason = type(error).__name__
-            if is_cached(file):  # huggingface_hub does not look there when a proxy refuses
+            if is_cached(file):  # huggingface_hub ignores its cache if a proxy rejects the request
                 print(f"{repository}: using the cached {file}; download failed ({reason})")
                 return Path(hf_hub_download(repository, file, local_files_only=True))
             if not isinstance(error, errors.EntryNotFoundError):
@@ -106,13 +108,13 @@ def _warn_once(path: Path) -> None:
 
 
 def read_file(path: Path) -> dict[str, Any]:
-    """All that a .pt, .pth, .bin or .safetensors file holds, on the CPU."""
-    with path.open("rb") as raw:  # a file that cannot be opened is not damaged
+    """Loads the whole content of a .pt, .pth, .bin or .safetensors file onto the CPU."""
+    with path.open("rb") as raw:  # outside the try, so a failed open is not reported as damage
         has_old_format = _OLD_FORMAT in raw.read(32)
     if torch.__version__ >= "2.6":
         allowed = torch.serialization.safe_globals(HARMLESS)
     else:
-        allowed = nullcontext()  # 2.4 can allow them only for good
+        allowed = nullcontext()  # PyTorch 2.4 can only allow these globals permanently
         torch.serialization.add_safe_globals(HARMLESS)
     try:
         if path.suffix == ".safetensors":
@@ -124,7 +126,7 @@ def read_file(path: Path) -> dict[str, Any]:
             return content
         with allowed:
             return dict(torch.load(path, map_location="cpu", weights_only=True))
-    except Exception as error:  # damaged files raise anything
+    except Exception as error:  # a damaged file can raise any exception type
         if has_old_format and "zipfile format" in str(error):  # from PyTorch 2.16 on
             raise ValueError(_old_format_advice(path)) from error
         fault = f"damaged, or contains more than tensors and plain values ({type(error).__name__})"
@@ -132,7 +134,8 @@ def read_file(path: Path) -> dict[str, Any]:
 
 
 def _old_format_advice(path: Path) -> str:
-    name = re.sub(r"[\"'$`!%\\]", lambda it: f"\\x{ord(it[0]):x}", path.as_posix())  # for any shell
+    # Escape special characters, so that the suggested command works in any shell
+    name = re.sub(r"[\"'$`!%\\]", lambda it: f"\\x{ord(it[0]):x}", path.as_posix())
     loaded = f"torch.load('{name}', 'cpu', weights_only=False)"
     return (
         f"{path} has the file format of PyTorch 1.5 and older, which this version cannot load"
@@ -142,14 +145,14 @@ def _old_format_advice(path: Path) -> str:
 
 
 def read_weights(path: Path) -> tuple[dict[str, Tensor], dict[str, Any]]:
-    """A file's state dict, and the arguments of its network; {} where it does not store them."""
-    _warn_once(path)  # a run resumes through `read_file`, without it
+    """Returns a file's state dict and the network's constructor arguments ({} if not stored)."""
+    _warn_once(path)  # not in `read_file`, so that resuming a run does not warn
     content = read_file(path)
     state = content.get("model") or content.get("state_dict") or content
     weights = {}
     for name, value in state.items():
         if isinstance(value, Tensor):
-            weights[name.removeprefix("module.")] = value  # as DistributedDataParallel saves it
+            weights[name.removeprefix("module.")] = value  # DistributedDataParallel's prefix
     return weights, content.get("config") or content.get("model_config") or {}
 
 
@@ -162,7 +165,7 @@ def known_arguments(network: type[nn.Module], config: dict[str, Any]) -> dict[st
 def load_weights(
     module: nn.Module, weights: dict[str, Tensor], origin: str | Path, optional: Sequence[str] = ()
 ) -> None:
-    """A strict `load_state_dict`, except that names like `optional` may be missing or left over."""
+    """A strict `load_state_dict`, except that keys matching `optional` may be missing or extra."""
     own = module.state_dict()
     faults = []
     for name in sorted(own.keys() | weights.keys()):

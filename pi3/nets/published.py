@@ -6,7 +6,10 @@ from torch import Tensor, nn
 
 
 def from_vggt(weights: dict[str, Tensor], model: nn.Module) -> dict[str, Tensor]:
-    """Weights for a Pi3's encoder and decoder. VGGT's frame and global blocks alternate in that."""
+    """Renames VGGT's weights for the encoder and decoder of a Pi3 `model`.
+
+    VGGT's frame and global blocks become alternating blocks of the decoder.
+    """
     own = model.state_dict()
     renamed = {}
     for name, value in weights.items():

@@ -1,4 +1,4 @@
-"""Reconstructions of COLMAP as frames with cameras and depth.
+"""Reads COLMAP reconstructions as frames with cameras and depth.
 
 sparse/{0,1,...}/{cameras,images,points3D}.{bin,txt}, images/      of `colmap mapper`
 dense/{images,sparse,stereo/depth_maps}, or dense/0/...            with dense depth maps
@@ -23,21 +23,21 @@ from common.sets.rgbd import Frame
 
 from ..formats.colmap_text import Registered, lines_of, make_pose, read_cameras, read_images
 
-SIDE = 800  # pixels, the longer side of an image that is written, where nothing else is asked for
+SIDE = 800  # default for the longer side of the written images, in pixels
 
-# What reads a frame, and {name: the tuple that it is given} of all frames. The paths in a tuple are
-# the frame's files, its image first. Depth is in metres, float32, 0 where it is unknown, and may be
+# (read, {frame name: tuple}), where read(tuple) returns the `Frame`. The paths in a tuple are the
+# frame's files, image first. Depth is in metres, float32, 0 where it is unknown, and may be
 # smaller than the image.
 Capture = tuple[Callable[[Any], Frame], dict[str, Any]]
 
-# The camera models by their number, and how many parameters each has
+# COLMAP's camera models in the order of their ids, and the number of parameters of each
 CAMERAS = (
     "SIMPLE_PINHOLE PINHOLE SIMPLE_RADIAL RADIAL OPENCV OPENCV_FISHEYE FULL_OPENCV FOV"
     " SIMPLE_RADIAL_FISHEYE RADIAL_FISHEYE THIN_PRISM_FISHEYE RAD_TAN_THIN_PRISM_FISHEYE"
     " SIMPLE_DIVISION DIVISION SIMPLE_FISHEYE FISHEYE EUCM EQUIRECTANGULAR"
 ).split()
 PARAMETERS = (3, 4, 4, 5, 8, 8, 12, 5, 4, 5, 12, 16, 4, 5, 3, 4, 6, 2)
-# Those that are undistorted here, by OpenCV
+# The camera models that this module can undistort with OpenCV
 ONE_FOCAL = ("SIMPLE_PINHOLE", "SIMPLE_RADIAL", "RADIAL")
 UNDISTORTED = (*ONE_FOCAL, "PINHOLE", "OPENCV", "FULL_OPENCV")
 
@@ -45,23 +45,23 @@ UNDISTORTED = (*ONE_FOCAL, "PINHOLE", "OPENCV", "FULL_OPENCV")
 class Model(NamedTuple):
     cameras: dict[int, tuple]  # (model, width, height, parameters)
     images: list[Registered]
-    points: dict[int, np.ndarray]  # (x, y, z) of the good ones
+    points: dict[int, np.ndarray]  # {id: (x, y, z)} of the points that pass `is_good`
 
 
 class Project(NamedTuple):
     model: Path  # the folder of cameras, images and points3D
     images: Path
-    depth_maps: Path | None  # the folder of dense ones
+    depth_maps: Path | None  # the folder of dense depth maps, if any
 
 
 def find_projects(source: Path) -> list[Project]:
-    """The reconstructions in a COLMAP folder, and those in its dense/ or dense/N, undistorted."""
+    """Returns the reconstructions in `source`, and the undistorted ones in dense/ or dense/N."""
     projects = []
     for folder in (source, source / "dense", *in_order((source / "dense").glob("[!.]*"))):
         maps = folder / "stereo" / "depth_maps"
         dense = maps if any(maps.rglob("*.bin")) else None
         if projects and dense is None:
-            continue  # copies of a model that is found already
+            continue  # without depth maps, this is only a copy of a model found earlier
         for place in (folder, folder / "sparse", *in_order((folder / "sparse").glob("[!.]*"))):
             if (place / "images.bin").is_file() or (place / "images.txt").is_file():
                 projects.append(Project(place, folder / "images", dense))
@@ -69,13 +69,13 @@ def find_projects(source: Path) -> list[Project]:
 
 
 def read_model(folder: Path) -> Model:
-    """The model in a folder, of binary files or of text."""
+    """Reads the COLMAP model in `folder`, in binary or text format."""
     with storage.blame(folder, "not a COLMAP model, or truncated"):
         return (read_binary if (folder / "images.bin").is_file() else read_text)(folder)
 
 
 def take(file: BinaryIO, form: str) -> tuple:
-    """The next values of a binary file, little-endian, without padding."""
+    """Reads values in the `struct` format `form` from `file`, little-endian, without padding."""
     return struct.unpack(f"<{form}", file.read(struct.calcsize(f"<{form}")))
 
 
@@ -98,7 +98,7 @@ def read_binary(folder: Path) -> Model:
     with open(folder / "points3D.bin", "rb") as file:
         for _ in range(*take(file, "Q")):
             number, x, y, z, _, _, _, error, length = take(file, "Q3d3BdQ")
-            take(file, f"{8 * length}x")  # the images that see it
+            take(file, f"{8 * length}x")  # skip the point's track
             if is_good(error, length):
                 points[number] = np.array([x, y, z])
     return Model(cameras, images, points)
@@ -116,13 +116,15 @@ def read_text(folder: Path) -> Model:
 
 
 def is_good(error: float, views: int) -> bool:
-    """Whether a point may be trusted: its error in pixels, and how many images see it."""
+    """Whether a point is reliable, given its reprojection error in pixels and number of views."""
     return error <= 2.5 and views >= 2
 
 
 def colmap(source: Path, images: Path | None = None) -> Capture:
-    """The registered photographs, without distortion, with dense depth maps or else the points they
-    see. Lengths are scaled to a median depth of 3. images: the folder of the photographs.
+    """Returns the registered images of a COLMAP project as undistorted frames.
+
+    Depth comes from the dense depth maps, or else from the sparse points. The scene is scaled to a
+    median depth of 3. images: the folder of the photos.
     """
     models = {project: read_model(project.model) for project in find_projects(source)}
     size = lambda project: len(models[project].images)
@@ -142,14 +144,15 @@ def colmap(source: Path, images: Path | None = None) -> Capture:
         if images:
             print(f"--images has no effect: the dense maps belong to {folder}")
     elif not folder.is_dir() and not images:
-        folder = source.parent / "images"  # as nerfstudio has them, beside colmap/
+        folder = source.parent / "images"  # nerfstudio's layout: images/ next to colmap/
     if not folder.is_dir():
         raise ValueError(f"{folder}: no such folder: specify the image folder with --images")
     depths = np.concatenate([depths_of(image, model.points)[:, 2] for image in model.images])
-    unit = 3 / np.median(depths[depths > 0]) if (depths > 0).any() else 1.0  # else poses alone
+    # Without any points there are only poses, which keep their scale
+    unit = 3 / np.median(depths[depths > 0]) if (depths > 0).any() else 1.0
 
     def with_files(image: Registered) -> tuple:
-        # Better the geometric map, which other images confirm
+        # Prefer the geometric depth map, which is checked for consistency with other views
         names = [f"{image.name}.{kind}.bin" for kind in ("geometric", "photometric")]
         maps = [safe_join(project.depth_maps, name) for name in names] if project.depth_maps else []
         return image, safe_join(folder, image.name), *[path for path in maps if path.is_file()][:1]
@@ -167,14 +170,14 @@ def colmap(source: Path, images: Path | None = None) -> Capture:
         return Frame(photo, depth * np.float32(unit), K, pose)
 
     fractions = not has_dotted_counters([image.name for image in model.images])
-    # By their folder, then by the numbers in their names
+    # Sort the images by folder, then by the numbers in their names
     place_of = lambda image: (str(Path(image.name).parent), order_of(image.name, fractions))
     name_of = lambda image: Path(image.name).with_suffix("").as_posix().replace("/", "_")
     return shot, {name_of(it): with_files(it) for it in sorted(model.images, key=place_of)}
 
 
 def opencv_camera(model: str, width: int, height: int, parameters: Sequence[float]) -> Camera:
-    """A camera with pixel centres at whole numbers and OpenCV's coefficients of distortion."""
+    """Converts a COLMAP camera to OpenCV's distortion coefficients and integer pixel centres."""
     if model not in UNDISTORTED:
         paths = "--image_path images --input_path sparse/0 --output_path plain"
         remedy = f"undistort the images first with colmap image_undistorter {paths}"
@@ -187,14 +190,17 @@ def opencv_camera(model: str, width: int, height: int, parameters: Sequence[floa
 
 
 def depths_of(image: Registered, points: dict[int, np.ndarray]) -> np.ndarray:
-    """The good points that an image sees, (n, 3) in the camera's frame."""
+    """Returns the reliable points that `image` observes, (n, 3) in camera coordinates."""
     seen = [points[number] for number in image.points.tolist() if number in points]
     pose = image.world_to_camera
     return np.array(seen).reshape(-1, 3) @ pose[:3, :3].T + pose[:3, 3]
 
 
 def sparse_depth(points: np.ndarray, K: np.ndarray, shape: tuple[int, int]) -> np.ndarray:
-    """Depth (h, w) of points (n, 3) in the camera's frame, 3 x 3 pixels each, or more; else 0."""
+    """Projects camera-frame `points` (n, 3) into a depth map (h, w), which is 0 elsewhere.
+
+    Each point covers at least 3 x 3 pixels.
+    """
     points = points[points[:, 2] > 0.001]
     x, y, _ = np.rint(K @ points.T / points[:, 2]).astype(int)
     reach = int(1.5 * max(1, max(shape) / SIDE))
@@ -208,7 +214,7 @@ def sparse_depth(points: np.ndarray, K: np.ndarray, shape: tuple[int, int]) -> n
 
 
 def read_dense(path: Path) -> np.ndarray:
-    """A dense depth map of COLMAP, 0 where there is none."""
+    """Reads a dense COLMAP depth map. Unknown depth is 0."""
     header = path.read_bytes()[:64].split(b"&")[:3]
     with storage.blame(path, "not a COLMAP depth map"):
         width, height, channels = (int(word) for word in header)

@@ -1,1 +1,1 @@
-"""The parts of train.py: compiling, Pi3X's loss, rules for missing labels, and earlier runs."""
+"""Helpers for train.py: compilation, Pi3X's loss, missing labels, and resuming old runs."""

@@ -18,7 +18,7 @@ from ..nets import blocks, dinov2
 
 
 def compile_regions(state: TrainState, cfg: Config, tell: Callable[[str], None]) -> None:
-    """Compile as `cfg.compile` says. `tell` gets the lines for the log, now and during the run."""
+    """Compiles the regions if `cfg.compile` is enabled. `tell` logs, now and during the run."""
     if not (cfg.compile and can_compile(tell)):
         return
     report_failures(tell)
@@ -27,14 +27,17 @@ def compile_regions(state: TrainState, cfg: Config, tell: Callable[[str], None])
 
 
 def transformer_blocks(model: nn.Module) -> list[nn.Module]:
-    """What is compiled, and split among processes, one by one."""
+    """Returns the blocks that are individually compiled and sharded."""
     kinds = (dinov2.Block, blocks.Block, blocks.CrossBlock)
     return [module for module in model.modules() if isinstance(module, kinds)]
 
 
 def compile_blocks(model: nn.Module, **options: Any) -> None:
-    """Compile the blocks one by one: those of a kind share graphs. options: of torch.compile."""
-    # Within views or over them, with gradients or without: more graphs than torch keeps by default
+    """Compiles each block separately, so that blocks of the same type share their graphs.
+
+    options: keyword arguments for torch.compile.
+    """
+    # Per-view and global attention, with and without gradients, exceed the default graph limit
     scope.set_attribute(torch._dynamo.config, "cache_size_limit", 64)
     for block in transformer_blocks(model):
         block.compile(**options)

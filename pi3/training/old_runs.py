@@ -1,4 +1,4 @@
-"""What runs of earlier versions need to resume with the same command."""
+"""Backward compatibility: lets runs of earlier versions resume with the same command."""
 
 from pathlib import Path
 
@@ -11,8 +11,10 @@ _FILE = "ckpts/Pi3/model.safetensors"  # `init` of own.yaml up to 6f41629
 
 
 def keep_init(cfg: config.Config, saved: Saved | None, log: Logger) -> None:
-    """own.yaml downloads the published weights, which it once expected in a file. A run that began
-    with that file keeps it as its `init`, and a new one uses it if it is there.
+    """Replaces `init: official` with the local weights file that own.yaml used to expect.
+
+    This applies to a resumed run that began with that file, and to a new run of own.yaml if the
+    file exists. Otherwise the published weights are downloaded.
     """
     if cfg.init != "official" or "init" in cfg.typed:
         return
@@ -25,17 +27,21 @@ def keep_init(cfg: config.Config, saved: Saved | None, log: Logger) -> None:
 
 
 def trained_only_confidence(saved: Saved | None) -> bool:
-    """Whether a resumed run froze all but the confidence head. Up to 0.10, a stage did so whenever
-    its initial weights had such a head.
+    """Whether the resumed run froze everything except the confidence head.
+
+    Up to version 0.10, every training stage did that if its initial weights had a confidence head.
     """
     return bool(saved and saved.resumes and saved.record.options.get("conf_freeze", True))
 
 
 def keeps_published_measures(run: Run) -> bool:
-    """Whether the run began before 0.12, and so validates with the benchmarks' measures."""
+    """Whether the run began before 0.12, and so validates with the benchmarks' metrics."""
     return run.first_format < 7
 
 
 def began_before_0_16(run: Run) -> bool:
-    """Such a run preserves the metric scale over all pixels of a scene without depth."""
+    """Whether the run began before 0.16.
+
+    In scenes without depth, such a run uses all pixels to preserve the metric scale.
+    """
     return run.first_format < 10

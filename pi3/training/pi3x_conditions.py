@@ -1,6 +1,6 @@
 """Conditions for training Pi3X: depth, rays and poses of random views, with some noise.
 
-A sample gets them in the loader, as a pure function of the seed and its position.
+The data loader adds them to each sample, as a pure function of the seed and the sample's position.
 """
 
 from collections.abc import Callable
@@ -15,12 +15,12 @@ from common.config import Config
 from ..nets.conditions import on_device, prepare, rays_of
 
 NAMES = ("depths", "rays", "poses")
-STREAM = 7  # of the random numbers, apart from those of the sample
-UNITS = (0.8, 1.2)  # a scene's units vary so much
+STREAM = 7  # selects a random stream that is independent of the one used to read the sample
+UNITS = (0.8, 1.2)  # range of the random factors on a scene's depth and pose units
 
 
 def with_conditions(read: Callable[..., dict], cfg: Config) -> Callable[..., dict]:
-    """`read`, whose samples gain what `draw` returns."""
+    """Wraps `read` to add the random conditions from `draw` to each sample."""
 
     def read_given(key: tuple, attempt: int = 0) -> dict:
         sample = read(key, attempt)
@@ -30,8 +30,13 @@ def with_conditions(read: Callable[..., dict], cfg: Config) -> Callable[..., dic
 
 
 def draw(rng: np.random.Generator, sample: dict, shares: dict) -> dict:
-    """uses {name: N bools}, which views get depth, rays and pose; given_depth (N, H, W), 0:
-    unknown; units (2,), factors of both; pose_noise (N, 4, 4). shares: `conditions` of the config.
+    """Draws random conditions for `sample`. `shares` is the config section `conditions`.
+
+    Returns a dict with:
+    uses: {name: N bools}, which views are given depth, rays and a pose.
+    given_depth: (N, H, W), 0 where unknown.
+    units: (2,), the factors on the depth unit and the pose unit.
+    pose_noise: (N, 4, 4).
     """
     views = len(sample["depth"])
     uses = {name: rng.random(views) < shares[name] for name in NAMES}
@@ -48,7 +53,10 @@ def draw(rng: np.random.Generator, sample: dict, shares: dict) -> dict:
 
 
 def thinned(rng: np.random.Generator, depth: np.ndarray) -> np.ndarray:
-    """Depth (N, H, W), 1 % off: all of it, 1 to 20 % of the pixels, or all but a rectangle."""
+    """Adds 1 % noise to `depth` (N, H, W), and randomly sparsifies it.
+
+    Keeps either all pixels, 1 to 20 % of them, or all except one rectangle per view.
+    """
     known = np.ones(depth.shape, np.float32)
     kind = rng.integers(3)
     if kind == 1:
@@ -63,7 +71,10 @@ def thinned(rng: np.random.Generator, depth: np.ndarray) -> np.ndarray:
 
 
 def pose_noise(rng: np.random.Generator, views: int) -> np.ndarray:
-    """Motions (N, 4, 4): in half of the scenes small random ones, but of the first view."""
+    """Returns small random rigid transforms (N, 4, 4) for half of the scenes, else identities.
+
+    The first view always gets the identity.
+    """
     move = 0.05 * rng.random() * rng.standard_normal((views, 3))
     turn = np.radians(2) * rng.random() * rng.standard_normal((views, 3))
     noise = np.tile(np.eye(4, dtype=np.float32), (views, 1, 1))
@@ -74,7 +85,10 @@ def pose_noise(rng: np.random.Generator, views: int) -> np.ndarray:
 
 
 def given(batch: dict) -> dict:
-    """For a batch on its device: "conditions", None in a validation, and more for the loss."""
+    """Returns Pi3X's extra entries for a `batch` that is already on the device.
+
+    "conditions" is the network's input (None during validation). The other keys are for the loss.
+    """
     depth = batch["depth"]
     known = {"in_metres": batch["in_metres"], "conditions": None}
     if "uses" not in batch:

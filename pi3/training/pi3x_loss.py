@@ -1,7 +1,7 @@
 """Losses of Pi3X, in float32, with the parts and the notation of ../loss.py.
 
-Where Pi3 compares points, Pi3X compares rays, of all pixels, and depth. Its metric scale learns to
-turn the unit of its own points into metres. Given poses and depth have terms of their own.
+Instead of Pi3's point loss, Pi3X has a ray loss over all pixels and a depth loss. The metric scale
+learns to convert the predicted points to metres. Given poses and depth have separate loss terms.
 """
 
 import torch
@@ -22,18 +22,23 @@ def total_loss(
     weights: dict[str, float],
     conf_target: str = "threshold",
 ) -> dict[str, Tensor]:
-    """The loss of either network, see `loss.total_loss`.
+    """Returns the losses of Pi3 or Pi3X; see `loss.total_loss`.
 
-    For Pi3X the batch also has "intrinsics", with pixel centres at whole numbers; "in_metres" (B,),
-    whether a scene's lengths are; "with_pose" (B, N), the views whose pose was given, and
-    "with_depth" (B, N, H, W), the pixels whose depth was. "points" is returned too, the main term
-    of Pi3, for comparison. The confidence always learns exp(-50 error).
+    For Pi3X, the batch also has:
+    "intrinsics": with pixel centres at integer coordinates.
+    "in_metres" (B,): whether a scene's lengths are metric.
+    "with_pose" (B, N): the views whose pose was given as an input.
+    "with_depth" (B, N, H, W): the pixels whose depth was given as an input.
+
+    Pi3X's result also has "points", the main term of Pi3, for comparison only. Its confidence
+    target is always exp(-50 * error), regardless of `conf_target`.
     """
     if "metric" not in out:
         return loss.total_loss(out, batch, weights, conf_target)
     mask = batch["mask"]
     truth, true_poses = normalise_truth(batch["local_points"], batch["poses"], mask)
-    truth, true_poses = normalise_prediction(truth, true_poses, mask)  # by each camera's distances
+    # Rescale by the points' mean distance to their own camera, like the prediction
+    truth, true_poses = normalise_prediction(truth, true_poses, mask)
     near = inverse_depth(truth, mask)
     points = scale_points(out["local_points"], 1 / out["metric"])  # in the network's own unit
     poses = scale_poses(out["camera_poses"], 1 / out["metric"])
@@ -53,7 +58,7 @@ def total_loss(
     metres = scale * mean_distance(batch["local_points"], mask) / unit  # what "metric" should be
     difference = torch.log1p(out["metric"]) - torch.log1p(metres)
     quality = error.detach().mean(-1)
-    # Each group of pairs has its own mean: a few given ones weigh as much as all others.
+    # Average the pairs with given poses separately, so that even a few weigh as much as the rest.
     given = batch["with_pose"][:, :, None] & batch["with_pose"][:, None]
     translation, rotation = camera_loss(poses, true_poses, ~given)
     given_translation, given_rotation = camera_loss(poses, true_poses, given)

@@ -1,8 +1,8 @@
-"""Fine-tuning without damage to the outputs that the data cannot judge.
+"""Fine-tuning without damage to the outputs that the data cannot supervise.
 
-Where nothing marks the sky, the confidence is trained only on pixels with depth, and can rise on
-the sky: so its head is frozen. Pi3X's metric scale drifts with the layers below it if no data is in
-metres: so it is trained towards that of a frozen copy of the initial weights, the teacher.
+Without sky masks, the confidence is trained only on pixels with depth and can rise on the sky, so
+its head is frozen. Without metric data, Pi3X's metric scale drifts as the shared layers change, so
+it is distilled from the teacher, a frozen copy of the initial weights.
 """
 
 import copy
@@ -27,17 +27,21 @@ from ..nets.geometry import confident
 from ..weights import read_network
 from . import old_runs
 
-_HEADS = {"confidence": ("conf_",), "metric_scale": ("metric_", "point_")}  # that each needs
+# Name prefixes of the heads that each output depends on
+_HEADS = {"confidence": ("conf_",), "metric_scale": ("metric_", "point_")}
 _REASONS = {
     "confidence": "there are no sky masks (sky.ckpt)",
     "metric_scale": "no data set has metric depth",
 }
 _Tensors = dict[str, Tensor]
-_Loss = Callable[..., _Tensors]  # of out, batch, the terms' weights and further options
+_Loss = Callable[..., _Tensors]  # (out, batch, term weights, *extra options)
 
 
 def protect_outputs(state: TrainState, cfg: Config, run: Run) -> Sequence[str]:
-    """Store the teacher of a started run. Returns patterns for the heads that may not change."""
+    """Saves the teacher of a new run. Call it after the run has started.
+
+    Returns name patterns of the heads that are allowed to get no gradient, for `UnusedHeads`.
+    """
     if run.is_new:
         write_teacher(state, run.checkpoints)
     state.protected = [] if old_runs.began_before_0_16(run) else ["metric_scale"]
@@ -47,7 +51,10 @@ def protect_outputs(state: TrainState, cfg: Config, run: Run) -> Sequence[str]:
 def protected(
     total_loss: _Loss, teacher: Pi3 | None, state: TrainState, cfg: Config, batch: dict[str, Any]
 ) -> _Loss:
-    """`total_loss` with the run's rules, for one batch. Runs the teacher on it, if there is one."""
+    """Wraps `total_loss` for one batch, to handle the preserved outputs.
+
+    Runs `teacher`, if there is one, on `batch`.
+    """
     if not (teacher or cfg.get("preserve")):
         return total_loss
     teacher_out = None
@@ -73,8 +80,9 @@ def protected(
 def outputs_to_preserve(
     model: Pi3, sets: RunData, cfg: Config, saved: Saved | None, say: Callable[[str], None]
 ) -> list[str] | None:
-    """`cfg.preserve` if it is given; else as the resumed run began, or the outputs of the initial
-    weights that the data cannot supervise.
+    """Returns the outputs to preserve: `cfg.preserve` if it is set, else the resumed run's value.
+
+    For a new run, the default is the outputs of the initial weights that the data cannot supervise.
     """
     outputs = []
     if cfg.model.train_conf and not cfg.conf_freeze:  # else nothing but the confidence is trained
@@ -107,7 +115,7 @@ def freeze_preserved(model: Pi3, cfg: Config) -> None:
 
 
 def _is_loaded(model: Pi3, weights: dict[str, Tensor], prefixes: tuple[str, ...]) -> bool:
-    """Whether the initial weights have these heads, which otherwise have everything to learn."""
+    """Whether `weights` contain the heads with these `prefixes`. Other heads start from scratch."""
     own = {name: value for name, value in model.state_dict().items() if name.startswith(prefixes)}
     return all(name in weights and weights[name].shape == own[name].shape for name in own)
 
@@ -128,15 +136,20 @@ def _without_preserved(weights: dict[str, float], cfg: Config) -> dict[str, floa
 
 
 def preserved_heads(cfg: Config) -> Sequence[str]:
-    """Patterns for `UnusedHeads`: LoRA gives these factors, which are meant to stay 0."""
+    """Returns patterns for `UnusedHeads`: the heads that are allowed to get no gradient.
+
+    LoRA also adds factors to a preserved confidence head, and these are meant to stay 0.
+    """
     return ["conf_*"] if "confidence" in (cfg.preserve or ()) else []
 
 
 def make_teacher(
     model: Pi3, cfg: Config, saved: Saved | None, say: Callable[[str], None]
 ) -> Pi3 | None:
-    """A frozen copy of the run's initial weights, if it preserves the metric scale. It shares the
-    model's frozen parameters. Call it before the model is sharded and restored.
+    """Returns a frozen copy of the initial weights if the metric scale is preserved, else None.
+
+    The copy shares the model's frozen parameters. Call this before the model is sharded and
+    restored from a checkpoint.
     """
     if "metric_scale" not in (cfg.preserve or ()):
         return None
@@ -155,15 +168,16 @@ def make_teacher(
 
 
 def write_teacher(state: TrainState, checkpoints: Checkpoints) -> None:
-    """Write the teacher of a new run, if any, as start.pt, from where a resumed one takes it."""
+    """Saves the teacher of a new run, if any, as start.pt, which is loaded on resume."""
     if state.teacher is not None:
         write_weights(checkpoints, state.teacher, state.about | {"step": 0}, "start.pt")
 
 
 def scale_loss(out: dict[str, Tensor], first: dict[str, Tensor], mask: Tensor) -> Tensor:
-    """Squared difference of the logarithms of the scenes' sizes in metres, by the network and by
-    the teacher. Only "metric" gets its gradient. mask (B, N, H, W): the pixels with depth; all
-    count in a scene that has none.
+    """Returns the squared difference in log metric scene size between `out` and the teacher.
+
+    Only out["metric"] receives a gradient. first: the teacher's output.
+    mask (B, N, H, W): the pixels to measure. A scene with an empty mask uses all pixels.
     """
     mask = mask | ~mask.flatten(1).any(1)[:, None, None, None]
     with torch.no_grad():

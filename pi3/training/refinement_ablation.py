@@ -28,7 +28,7 @@ from ..inference.settings import leaves_out_edges, validation_size
 from ..readers import Reader
 from ..weights import stored_arguments
 
-# At most, which bounds the time
+# Maximum numbers of samples and of views per sample, to limit the run time
 _SAMPLES = FEW
 _VIEWS = 10
 
@@ -42,7 +42,8 @@ def refinement_of(state: TrainState, sets: dict[str, Mixture], cfg: Config) -> R
 
     def describe(settings: Settings) -> str:
         pixels, final = _pixels(state, settings), _pixels(state, {})
-        is_same = math.isclose(pixels, final, rel_tol=0.2)  # another shape, in whole patches
+        # Tolerate a different aspect ratio, rounded to whole patches
+        is_same = math.isclose(pixels, final, rel_tol=0.2)
         return f"{(final if is_same else pixels) / 1000:.0f}k pixels per view"
 
     readers = {name: samples.readers[0] for name, samples in sets.items()}
@@ -60,7 +61,7 @@ def _pixels(state: TrainState, settings: Settings) -> int:
 def _score(
     state: TrainState, readers: dict[str, Reader], count: int, settings: Settings
 ) -> list[Result]:
-    """Every rank scores all samples, as a sharded model needs them all."""
+    """Scores `count` samples. Every rank runs all of them, as a sharded model needs all ranks."""
     model: Any = state.model
     pixels = _pixels(state, settings)
     published = all(table.get("published", True) for table in state.inference.get("table", []))
@@ -103,8 +104,10 @@ def _result(rows: dict[str, dict], set_of: dict[str, str]) -> Result:
 
 
 def _check_inputs(model: nn.Module, args: tuple, kwargs: dict[str, Any]) -> None:
-    """ValueError if a user's `forward` has an input that this call leaves out: whole images have
-    none of a sample's extra keys, and scores without them would say nothing about the run.
+    """Raises ValueError if a custom `forward` has an input that this call does not pass.
+
+    This evaluation reads whole images, without a sample's extra keys. Scores computed without such
+    an input would be meaningless.
     """
     signature = inspect.signature(model.forward)
     passed = signature.bind_partial(*args, **kwargs).arguments
@@ -117,7 +120,7 @@ def _check_inputs(model: nn.Module, args: tuple, kwargs: dict[str, Any]) -> None
 
 
 def _frames(reader: Reader, item: int, rng: np.random.Generator) -> list[int]:
-    """A short sequence whole; of a long one, views that overlap as those of training do."""
+    """Returns all frames of a short sequence, or overlapping frames sampled as in training."""
     frames = reader.numbers(item)
     if len(frames) > _VIEWS:
         frames = reader.draw(rng, item, frames, _VIEWS)

@@ -1,9 +1,10 @@
-"""Calibrations of rectified pairs, checked against the images that they are used for.
+"""Reads the calibration of a rectified stereo pair and checks it against the images.
 
-Text files hold the nine numbers of K (or fx fy cx cy) and then the baseline in metres, or names
-with numbers as KITTI, Middlebury (baseline in millimetres), ROS, OpenCV, ORB-SLAM, ZED and
-RealSense cameras write them; JSON files the same by their names. Of several matrices that of the
-rectified images counts, P, and of several cameras the one whose images have the size of these.
+A text file holds either the nine numbers of K (or fx fy cx cy) followed by the baseline in metres,
+or named values in the format of KITTI, Middlebury (baseline in millimetres), ROS, OpenCV, ORB-SLAM,
+ZED or RealSense. A JSON file holds the same named values. If a file has several matrices, the
+rectified projection matrix P is used. If it has several cameras, the one that matches the image
+size is used.
 """
 
 import json
@@ -23,7 +24,7 @@ from common.files.cells import is_number, matrix_of, read_numbers
 from common.files.lenses import check_lens
 from common.runtime.words import plural
 
-# The matrices of the left and the right view: KITTI, OpenCV, Middlebury
+# Keys of the (left, right) camera matrices in KITTI, OpenCV and Middlebury files
 PAIRS = (("p2", "p3"), ("prect02", "prect03"), ("p0", "p1"), ("p1", "p2"), ("cam0", "cam1"))
 FORMS = (
     "expected the nine numbers of K and the baseline in metres, a calib.txt of Middlebury or "
@@ -42,13 +43,16 @@ def read_camera(
     say: Callable[[str], None] = print,
     camera: str | None = None,
 ) -> dict[str, float]:
-    """{"fx", "fy", "cx", "cy", "doffs" (pixels), "baseline" (metres)} of a calibration file, for
-    images of a size (width, height).
+    """Reads a calibration file for images of `size` (width, height).
 
-    doffs: how far the principal point of the right view lies to the right of that of the left one.
-    Without cx and cy that is in the middle. name: of a pair, for JSON files with an entry for each.
-    made_for, baseline: in place of the size and the metres in the file. say: prints what is
-    unusual. camera: the name of the left one, where a file has several for such images.
+    Returns "fx", "fy", "cx", "cy" and "doffs" in pixels, and "baseline" in metres. doffs is the
+    right view's cx minus the left view's cx. If the file has no cx and cy, they are omitted, and
+    the principal point is taken to be the image centre.
+
+    name: the name of the pair, for JSON files with one entry per pair.
+    made_for, baseline: override the image size and the baseline (metres) in the file.
+    say: prints the warnings.
+    camera: the name of the left camera, if the file has several cameras for this size.
     """
     path = Path(path).expanduser()
     entry = name if name in _read_file(path)[1] else ""
@@ -96,7 +100,10 @@ def _read_file(path: Path) -> tuple[str, dict[str, Any]]:
 
 @until_changed
 def _entry_or_fault(path: Path, *choice: Any) -> _Entry | str:
-    """Faults are cached too: if no entry has a pair's name, finding that out takes them all."""
+    """Returns the parsed entry, or the error message, so that errors are cached too.
+
+    An error can be slow to find: if no entry has the pair's name, all entries are parsed.
+    """
     try:
         return _read_entry(path, *choice)
     except ValueError as error:
@@ -106,12 +113,16 @@ def _entry_or_fault(path: Path, *choice: Any) -> _Entry | str:
 def _read_entry(
     path: Path, entry: str, size: tuple[int, int] | None, baseline: float | None, camera: str | None
 ) -> _Entry:
-    """entry: a key of a JSON file, or "" for the whole file. The others: see `read_camera`."""
+    """Parses one calibration.
+
+    entry: a key of a JSON file, or "" for the whole file. Other arguments: see `read_camera`.
+    """
     original, content = _read_file(path)
     text = original
     with storage.blame(path, f"not a calibration file; {FORMS}"):
         if text.lstrip()[:1] == "{":
-            content = content or json.loads(text, object_hook=without_words)  # raises the error
+            # `content` is empty for invalid JSON: parse it again to raise the error
+            content = content or json.loads(text, object_hook=without_words)
             text = json.dumps(content.get(entry, content), indent=0)
         sections = sections_in(text)
     with storage.blame(path):
@@ -144,7 +155,7 @@ def _read_entry(
 
 
 def without_words(content: dict[str, Any]) -> dict[str, Any]:
-    """What holds numbers in a dictionary of a JSON file."""
+    """Returns the entries of a JSON object whose values are numbers, lists or objects."""
     held = lambda value: isinstance(value, dict | list) or is_number(str(value))
     return {key: value for key, value in content.items() if held(value)}
 
@@ -152,7 +163,10 @@ def without_words(content: dict[str, Any]) -> dict[str, Any]:
 def choose(
     sections: list[Section], size: tuple[int, int] | None, name: str | None = None
 ) -> list[Section]:
-    """The cameras for images of a size, the left one first. ValueError: all are for other sizes."""
+    """Returns the cameras calibrated for `size` (all cameras if there are none), left one first.
+
+    Raises ValueError if the file has several image sizes and none of them is `size`.
+    """
     found = numbered([section for section in sections if has_camera(section)])
     if not found:
         raise ValueError("neither K nor fx found")
@@ -173,7 +187,7 @@ def has_camera(section: Section) -> bool:
 
 
 def _matrices_in(section: Section) -> set[str]:
-    """The keys with enough numbers for a camera: p1, p2, k and p also name distortion terms."""
+    """Returns the keys with 4 or more numbers, as p1, p2, k and p can also be distortion terms."""
     return {key for key, numbers in section.fields.items() if len(numbers) >= 4}
 
 
@@ -184,8 +198,8 @@ def _pairs_in(section: Section) -> list[tuple[str, str]]:
 def _check_lenses(
     text: str, entry: str, sections: list[Section], used: Section | None = None
 ) -> str:
-    """See `check_lens`. entry: the key of a JSON file that the sections are under, or ""."""
-    if any(map(_has_projection, sections)):  # P is of rectified images, whatever the lens
+    """Runs `check_lens` on the cameras. entry: the JSON key that holds `sections`, or ""."""
+    if any(map(_has_projection, sections)):  # P describes rectified images, so any lens is fine
         return ""
     in_file = lambda camera: camera._replace(name=f"{entry} {camera.name}".strip())
     cameras = [in_file(camera) for camera in numbered(list(filter(has_camera, sections)))]
@@ -202,12 +216,12 @@ def _has_projection(section: Section) -> bool:
 
 
 def baseline_of(section: Section) -> float | None:
-    """The baseline in metres, by any of its names; None where a section has none."""
+    """Returns the baseline in metres from any supported field, or None if `section` has none."""
     fields = section.fields
     for left, right in PAIRS:
         if len(fields.get(left, [])) == len(fields.get(right, [])) == 12:
             return (fields[left][3] - fields[right][3]) / fields[left][0]
-    if len(fields.get("p", [])) == 12 and fields["p"][3]:  # ROS, of the right camera
+    if len(fields.get("p", [])) == 12 and fields["p"][3]:  # ROS: P of the right camera
         return -fields["p"][3] / fields["p"][0]
     if "baseline" in fields:
         in_millimetres = "cam0" in fields or section.name == "STEREO"  # Middlebury, ZED
@@ -219,7 +233,7 @@ def baseline_of(section: Section) -> float | None:
 
 
 def camera_of(section: Section) -> tuple[np.ndarray, float]:
-    """K (3, 3) of a section, NaN where it does not have cx or cy; and doffs."""
+    """Returns K (3, 3) and doffs of `section`. A missing cx or cy is NaN."""
     fields = section.fields
     doffs = 0.0
     pairs = _pairs_in(section)
@@ -229,7 +243,7 @@ def camera_of(section: Section) -> tuple[np.ndarray, float]:
     elif "fx" in fields:
         fields = {"fy": fields["fx"], "cx": [np.nan], "cy": [np.nan]} | fields
         K = pinhole(*(fields[key][0] for key in ("fx", "fy", "cx", "cy")))
-    else:  # ROS: P is 0 before a calibration, and K is of the images before they were rectified
+    else:  # ROS: prefer P, as K describes the unrectified images, but P is 0 before calibration
         keys = [key for key in ("p", "cam0", "k") if key in _matrices_in(section)]
         known = [fields[key] for key in keys if any(fields[key])]
         K = from_k(known[0] if known else [])
@@ -237,7 +251,10 @@ def camera_of(section: Section) -> tuple[np.ndarray, float]:
 
 
 def from_k(numbers: Sequence[float]) -> np.ndarray:
-    """K (3, 3) of its nine numbers, or fx fy cx cy, and perhaps the baseline; or of P, 3 x 4."""
+    """Returns K (3, 3) from its nine values, from fx fy cx cy, or from a 3 x 4 matrix P.
+
+    In the first two forms, a trailing baseline is ignored.
+    """
     if len(numbers) in (4, 5):
         return pinhole(*numbers[:4])
     if len(numbers) not in (9, 10, 12):
@@ -254,7 +271,10 @@ def from_k(numbers: Sequence[float]) -> np.ndarray:
 
 
 def check_baseline(path: Path, baseline: float) -> str:
-    """What is unusual; "": nothing. ValueError where it must be in another unit."""
+    """Returns a warning for an unusual baseline, else "".
+
+    Raises ValueError if the baseline is too small or too large to be in metres.
+    """
     if not 0.001 <= baseline <= 10:
         meant = baseline / 1000 if baseline > 10 else baseline * 1000
         remedy = f"pass it in metres: --baseline {meant:g}"
@@ -267,7 +287,10 @@ def check_baseline(path: Path, baseline: float) -> str:
 
 
 def check_centre(path: Path, K: np.ndarray, size: tuple[int, int]) -> str:
-    """What is unusual about the principal point. ValueError where it lies outside of the images."""
+    """Returns a warning if the principal point suggests another image size, else "".
+
+    Raises ValueError if the principal point lies outside the image.
+    """
     x, y = normalised(K, size[::-1])[:2, 2]
     point = f"the principal point ({K[0, 2]:.0f}, {K[1, 2]:.0f})"
     option = "pass the calibration's image size as --intrinsics_size WIDTH HEIGHT"

@@ -1,4 +1,4 @@
-"""The largest disparity that a run trains on and scores, and how many labels lie beyond it."""
+"""The disparity limit of training and validation, and a warning about labels that exceed it."""
 
 import math
 from collections.abc import Sequence
@@ -12,16 +12,19 @@ from common.runtime.words import plural
 
 from ..readers import read_truth
 
-_PAIRS = 16  # read of the training sets, and as many of the held-out ones
+_PAIRS = 16  # number of pairs to sample from the training sets, and again from the validation sets
 
 
 def limit_of(cfg: Config) -> float:
-    """Labels from this disparity on are left out. The initial weights set `model.max_disp`."""
+    """Returns the disparity at and above which labels are ignored.
+
+    The fallback, `model.max_disp`, is set by the initial weights.
+    """
     return cfg.data.max_disparity or cfg.model.max_disp
 
 
 def range_warning(trained: Sequence[Any], held_out: Sequence[Any], cfg: Config) -> str:
-    """One line about the labels beyond the limit in some `StereoSet`s; "" if there are none."""
+    """Returns a warning if sampled pairs of the `StereoSet`s exceed the limit, else ""."""
     limit = limit_of(cfg)
     shares = []
     largest = 0.0
@@ -49,7 +52,7 @@ def range_warning(trained: Sequence[Any], held_out: Sequence[Any], cfg: Config) 
 
 
 def _spread(sets: Sequence[Any]) -> list[Any]:
-    """Pairs from all over the sets, at least one of each."""
+    """Returns about `_PAIRS` evenly spaced pairs, at least one from each data set."""
     pairs = []
     for source in sets:
         count = min(len(source.pairs), math.ceil(_PAIRS / len(sets)))

@@ -1,10 +1,10 @@
-"""Further keys of the images' size, such as a user's labels, on their way through the augmentation.
+"""Augmentation of extra per-pixel maps in a sample, such as a user's own labels.
 
-A map (H, W, ...) belongs to the left view; if its key is right_X, to the right one. Maps move by
-the nearest pixel and keep their dtype. A pixel that has no source is 0.
+A map (H, W, ...) belongs to the left view, unless its key is right_X. Maps are resampled by nearest
+neighbour and keep their dtype. Output pixels without a source pixel are 0.
 
-A horizontal flip exchanges the views. So right_X changes places with its twin, left_X or X, and a
-map without a twin is carried over to the other view by the disparities.
+A horizontal flip swaps the two views, so right_X is swapped with its twin, left_X or X. A map
+without a twin is warped to the other view using the disparities.
 """
 
 from collections.abc import Collection
@@ -14,8 +14,8 @@ from scipy.ndimage import distance_transform_edt
 
 Maps = dict[str, np.ndarray]
 
-_PIXELS = 1.0  # the two views show the same surface if their disparities differ by so many pixels
-_RELATIVE = 0.05  # plus this part of the disparity
+_PIXELS = 1.0  # left-right check: matching disparities may differ by this many pixels
+_RELATIVE = 0.05  # plus this fraction of the disparity
 
 
 def is_right(key: str) -> bool:
@@ -24,7 +24,7 @@ def is_right(key: str) -> bool:
 
 
 def twin_of(key: str, keys: Collection[str]) -> str:
-    """The one of `keys` that holds the same for the other view; "" if there is none."""
+    """Returns the key in `keys` of the same map for the other view, or "" if there is none."""
     if is_right(key):
         name = key.removeprefix("right_")
         return next((other for other in (f"left_{name}", name) if other in keys), "")
@@ -33,7 +33,10 @@ def twin_of(key: str, keys: Collection[str]) -> str:
 
 
 def exchange_views(maps: Maps, left_truth: np.ndarray, right_truth: np.ndarray) -> Maps:
-    """Each map as the other camera sees it. The truths: (H, W) disparities, 0 where unknown."""
+    """Returns each map as seen from the other camera.
+
+    left_truth, right_truth: ground-truth disparities (H, W), 0 where unknown.
+    """
     twins = {key: twin_of(key, maps) for key in maps}
     exchanged = {key: maps[twin] for key, twin in twins.items() if twin}
     if len(exchanged) == len(maps):
@@ -55,10 +58,10 @@ def cut_maps(
     crop: tuple[int, int],
     points: np.ndarray | None = None,
 ) -> Maps:
-    """The crops (h, w, ...) that `augment.cut_image` takes with the matrices of the two views.
+    """Crops each map to (h, w, ...) with its view's matrix, as `augment.cut_image` crops images.
 
-    points: sparse disparities (H, W) of the left view. A pixel to which `augment.move_points` moves
-    one of them gets the values of that very point.
+    points: sparse disparities (H, W) of the left view. Where `augment.move_points` moves a point to
+    an output pixel, that pixel gets the map values of exactly this point.
     """
     cut = {}
     sources = {}  # by view
@@ -76,7 +79,7 @@ def cut_maps(
 def _sources(
     matrix: np.ndarray, shape: tuple[int, ...], crop: tuple[int, int]
 ) -> tuple[np.ndarray, np.ndarray]:
-    """The row and the column (h, w) that each pixel of a crop comes from."""
+    """Returns the source row and source column, each (h, w), of every pixel of the crop."""
     y, x = np.mgrid[: crop[0], : crop[1]]
     columns = matrix[0, 0] * x + matrix[0, 1] * y + matrix[0, 2]
     rows = matrix[1, 0] * x + matrix[1, 1] * y + matrix[1, 2]
@@ -84,7 +87,7 @@ def _sources(
 
 
 def _nearest(places: np.ndarray, length: int) -> np.ndarray:
-    """The nearest pixels along an axis; -1 outside. The very edge of the image is inside."""
+    """Rounds positions to pixel indices, or -1 outside the image. The edge counts as inside."""
     inside = np.abs(places - (length - 1) / 2) <= length / 2 + 1e-6
     return np.where(inside, np.rint(places).clip(0, length - 1), -1).astype(int)
 
@@ -92,7 +95,10 @@ def _nearest(places: np.ndarray, length: int) -> np.ndarray:
 def _point_at(
     rows: np.ndarray, columns: np.ndarray, points: np.ndarray, matrix: np.ndarray
 ) -> None:
-    """Change the sources of a crop in place, where a point lands; the nearer surface wins."""
+    """Updates `rows` and `columns` in place, so that crop pixels hit by a point read from it.
+
+    If several points land on one pixel, the one with the largest disparity wins.
+    """
     y, x = np.nonzero(points)
     new_x = np.rint((x - matrix[0, 2]) / matrix[0, 0]).astype(int)
     new_y = np.rint((y - matrix[1, 2]) / matrix[1, 1]).astype(int)
@@ -112,7 +118,7 @@ def _gather(value: np.ndarray, rows: np.ndarray, columns: np.ndarray) -> np.ndar
 
 
 def _filled(disparity: np.ndarray) -> np.ndarray:
-    """Disparities with the nearest known one in place of each unknown one."""
+    """Fills each unknown disparity with the nearest known one."""
     unknown = disparity <= 0
     if unknown.all() or not unknown.any():
         return disparity
@@ -122,8 +128,9 @@ def _filled(disparity: np.ndarray) -> np.ndarray:
 
 
 def _matches(own: np.ndarray, other: np.ndarray, to_the_left: bool = False) -> np.ndarray:
-    """For each pixel (H, W) of a view, the column of its match in the other view, by the
-    disparities of both; -1 where the other camera does not see it.
+    """Returns the matching column (H, W) in the other view for each pixel; -1 if not visible there.
+
+    own, other: the disparities of this view and of the other view, for a left-right check.
     """
     width = own.shape[1]
     shift = np.ceil(own.astype(np.float64) - 0.5).astype(int)  # as `right_view_disparity` rounds

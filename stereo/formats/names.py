@@ -1,4 +1,4 @@
-"""names.txt of a converted set, whose pairs are numbered: a line `NUMBER NAME` for each."""
+"""names.txt of a converted data set: one line `NUMBER NAME` for each numbered pair."""
 
 from pathlib import Path
 
@@ -16,7 +16,7 @@ def read_names(folder: Path) -> dict[int, str]:
 
 
 def shown_name(pair: Pair) -> str:
-    """A pair's name for pictures. That of a converted pair begins with its name in the source."""
+    """Returns the pair's display name. For a converted pair, it starts with the original name."""
     left = Path(pair.left)
     if not (left.match("left/rgb/*") and left.stem.isdecimal()):
         return pair.name

@@ -5,11 +5,11 @@
 
 and, if the data has them,
 
-    right_disparity           (H, W) the same of the right view: allows horizontal flips
-    valid_mask                (H, W) bool, where `disparity` counts; or disparity_mask
-    right_valid_mask          the same for `right_disparity`; or right_disparity_mask
+    right_disparity           (H, W) the same for the right view; enables horizontal flips
+    valid_mask                (H, W) bool, True where `disparity` is valid. Alias: disparity_mask
+    right_valid_mask          the same for `right_disparity`. Alias: right_disparity_mask
     non_occluded              (H, W) bool, the pixels that both cameras see, for `mask: noc`
-    sparse                    True if the disparities are single points, as a laser gives them
+    sparse                    True if the disparities are isolated points, e.g. from LiDAR
 
 All other keys go into the batch: see extra_keys.py.
 """
@@ -28,19 +28,19 @@ from common.sets.user_set import UserSet
 from .codes import disparity_of, is_known
 from .extra_keys import twin_of
 
-_RESERVED = ("label",)  # what a sample has beside the keys above
+_RESERVED = ("label",)  # keys that the data set adds to a sample, so an item must not use them
 _OFTEN_MISNAMED = ("valid_mask", "right_valid_mask", "right_disparity")
 
 
 class Arrays(NamedTuple):
-    """An item, checked."""
+    """The validated contents of an item."""
 
     left: np.ndarray
     right: np.ndarray
-    disparities: dict[str, np.ndarray]  # by side, "left" and perhaps "right"
+    disparities: dict[str, np.ndarray]  # by view: "left" and optionally "right"
     sparse: bool
-    maps: dict[str, np.ndarray]  # further keys of the images' size, (H, W, ...)
-    others: dict[str, Any]  # all other further keys
+    maps: dict[str, np.ndarray]  # extra keys with per-pixel values, (H, W, ...)
+    others: dict[str, Any]  # all other extra keys
     path: str  # for the log
 
 
@@ -97,13 +97,13 @@ class UserPair:
 
 @dataclass(eq=False)
 class UserPairs(Sequence):
-    """The items of a class in the place of `readers.Pairs`."""
+    """The items of a user's class, with the interface of `readers.Pairs`."""
 
     items: UserSet
-    rows: Sequence[int]  # the indices that count
+    rows: Sequence[int]  # indices of the items in use
     x_offset: int = 0
-    has_right_disparity: bool = False  # in all pairs that `probe` has read
-    lacking: Sequence[int] = ()  # none: a missing key is a mistake
+    has_right_disparity: bool = False  # True if all pairs that `probe` has read have one
+    lacking: Sequence[int] = ()  # incomplete pairs: always empty, as a missing key raises an error
 
     def __len__(self) -> int:
         return len(self.rows)
@@ -127,7 +127,7 @@ class UserPairs(Sequence):
         return []
 
     def probe(self) -> None:
-        """Read a few of the pairs that count. ValueError for a mistake in the class."""
+        """Reads a few of the pairs in use. Raises ValueError if an item is invalid."""
 
         def read(index: int) -> bool:
             item = self.items.item(self.rows[index * len(self) // len(self.items)])
@@ -148,7 +148,7 @@ def _arrays_of(item: Item) -> Arrays:
     if not isinstance(sparse, int | np.bool_):
         raise item.mistake("sparse", f"is {a_type(sparse)}", "True or False")
     maps, others = item.further(_RESERVED, follow=[("H", "W")])
-    if "non_occluded" in item:  # for scoring, and an extra key like any other
+    if "non_occluded" in item:  # used by the metrics, and also passed on as an extra key
         maps["non_occluded"] = item.array("non_occluded", ("H", "W"), bool)
     _check_twins(item, maps)
     return Arrays(left, right, disparities, bool(sparse), maps, others, item.path)
@@ -173,7 +173,7 @@ def _check_twins(item: Item, maps: dict[str, np.ndarray]) -> None:
 
 
 def _check_unit(item: Item, disparity: np.ndarray) -> None:
-    """Matches cannot lie farther apart than the images are wide."""
+    """Raises if the median disparity is at least the image width, so cannot be in pixels."""
     known = disparity[is_known(disparity)]
     width = disparity.shape[1]
     if known.size and np.median(known) >= width:

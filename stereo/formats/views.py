@@ -1,4 +1,4 @@
-"""Reading the two images of a pair, which is all that infer.py needs of readers.py."""
+"""Reads the two images of a pair. infer.py needs only this part of readers.py."""
 
 from collections.abc import Sequence
 
@@ -10,7 +10,7 @@ from .layouts import Pair
 
 
 def read_views(pair: Pair) -> tuple[np.ndarray, np.ndarray]:
-    """Both images, (H, W, 3) uint8 RGB, the right one moved by the pair's x_offset."""
+    """Returns both images, (H, W, 3) uint8 RGB. The right one is shifted left by `x_offset`."""
     if hasattr(pair, "views"):  # a `UserPair`
         left, right = pair.views()  # pyright: ignore[reportAttributeAccessIssue]
     else:
@@ -23,7 +23,7 @@ def read_views(pair: Pair) -> tuple[np.ndarray, np.ndarray]:
 
 
 def move_left(image: np.ndarray, pixels: int) -> np.ndarray:
-    """An image (H, W, 3) or map (H, W) moved to the left; its last column fills the rest."""
+    """Shifts an image (H, W, 3) or map (H, W) left by `pixels`, repeating its last column."""
     if not pixels:
         return image
     columns = np.arange(pixels, image.shape[1] + pixels).clip(max=image.shape[1] - 1)
@@ -35,5 +35,5 @@ def size_of(image: np.ndarray) -> str:
 
 
 def spread(pairs: Sequence[Pair], count: int) -> Sequence[Pair]:
-    """Up to `count` pairs, evenly from the whole list."""
+    """Returns up to `count` evenly spaced pairs."""
     return pairs[:: max(1, -(-len(pairs) // count))]

@@ -1,4 +1,4 @@
-"""What the images of a pair say against it, before a network sees them."""
+"""Sanity checks on a stereo pair, run before the network."""
 
 import numpy as np
 
@@ -8,8 +8,9 @@ from ..nets.inputs import same_view_fault
 
 
 def check_pair(left: np.ndarray, right: np.ndarray, x_offset: int = 0) -> list[str]:
-    """What infer.py warns of in images (H, W, 3): swapped, unrectified or equal views. It matches
-    SIFT features on the CPU, which is too slow for every call of `infer`.
+    """Returns infer.py's warnings for images (H, W, 3): swapped, unrectified or identical views.
+
+    This matches SIFT features on the CPU, which is too slow to run in every call of `infer`.
     """
     left, right = image_array(left), image_array(right)
     faults = list(filter(None, [same_view_fault(left, right)]))
@@ -18,7 +19,7 @@ def check_pair(left: np.ndarray, right: np.ndarray, x_offset: int = 0) -> list[s
 
 
 def check_matches(left: np.ndarray, right: np.ndarray, x_offset: int, warnings: list[str]) -> float:
-    """How many pixels apart SIFT's matches lie at most. warnings: gets what they speak against."""
+    """Returns about the largest disparity of the SIFT matches. Appends problems to `warnings`."""
     points = find_points(left, right)
     if turn := points.turn_needed(x_offset):
         warnings.append(f"the disparities will be wrong: {turn}")

@@ -1,4 +1,4 @@
-"""The options that eval.py and infer.py share, and how they load and run the network."""
+"""Model options, model loading and prediction, shared by eval.py and infer.py."""
 
 import argparse
 from collections.abc import Callable
@@ -29,13 +29,13 @@ Method = Callable[[np.ndarray, np.ndarray, np.ndarray | None], np.ndarray]
 
 
 def add_switch(add: Callable, name: str, default: int, words: str) -> None:
-    """An option of the official scripts that takes 0 or 1. Without a value it means 1."""
+    """Adds an option that takes 0 or 1, as in the official scripts. The bare flag means 1."""
     words = f"{words}; default: {'on' if default else 'off'}"
     add(name, type=int, nargs="?", const=1, default=default, metavar="0|1", help=words)
 
 
 def add_network_options(add: Callable) -> None:
-    """The options of eval.py and infer.py that say how the network is run."""
+    """Adds the model options of eval.py and infer.py."""
     words = "also find negative disparities, down to -X_OFFSET pixels; default: 0"
     add("--x_offset", type=config.number(int, 0), default=0, help=words)
     words = "number of iterations; default: from the checkpoint, or 32"
@@ -54,8 +54,10 @@ def add_network_options(add: Callable) -> None:
 
 
 def choose_settings(args: argparse.Namespace, stored: dict) -> str:
-    """Set `iters` and `refine` as the weights say, unless given. Returns a line about them, and a
-    warning if --hiera cannot help: its full-size pass relies on the iterations.
+    """Fills in `iters` and `refine` from the checkpoint if not given, and returns a log line.
+
+    Appends a warning for --hiera with single-iteration weights, because the full-size pass of
+    --hiera relies on the iterations.
     """
     line = settings.fill_in(args, SETTINGS, stored)
     if getattr(args, "hiera", 0) and stored.get("iters") == 1:
@@ -70,8 +72,10 @@ def load_with_range(
     max_disp: int | None,
     benchmark: "Benchmark | None" = None,
 ) -> FoundationStereo:
-    """`load_model` with the range of --max_disp. Warns if the weights were trained for less; where
-    that range is the benchmark's, its result gets a note instead.
+    """Calls `load_model` with the disparity range `max_disp`.
+
+    Warns if the weights were trained for a smaller range. If the benchmark's protocol prescribes
+    `max_disp`, adds a note to the benchmark's result instead.
     """
     with phase("load the weights"):
         model = load_model(name, device, **({"max_disp": max_disp} if max_disp else {}))
@@ -94,14 +98,18 @@ def choose_scale(
     asked: float | None = None,
     coarse_to_fine: bool = False,
 ) -> tuple[float, str]:
-    """(scale for images (height, width) with matches `farthest` pixels apart, why that)."""
+    """Chooses the resize factor for images of `size` (height, width).
+
+    farthest: the largest disparity of the feature matches, in pixels.
+    Returns the scale, and a message that explains a reduced scale or warns about `asked`, or "".
+    """
     scale = fitting_scale(model, size, asked)
     why = ""
     if scale < (asked or 1):
         why = f"{size[1]}x{size[0]} pixels do not fit in memory"
     reach = model.max_disp * (2 if coarse_to_fine else 1)
     if farthest * scale > reach:
-        needed = 0.7 * reach / farthest  # a few points lie farther apart still
+        needed = 0.7 * reach / farthest  # margin: a few pixels have even larger disparities
         why = f"feature matches show disparities up to {farthest:.0f} px"
         if asked:
             limit = f"the search range is {reach / scale:.0f} px"
@@ -111,8 +119,10 @@ def choose_scale(
 
 
 def memory_of(model: FoundationStereo, size: tuple[float, float]) -> float:
-    """Bytes that a prediction takes for a pair of images (height, width), in float32: 1.05 to 1.5
-    times what seven runs on a CPU took, with 224x320 to 960x1280 pixels and max_disp 64 to 416.
+    """Estimates the bytes needed for one pair of `size` (height, width), in float32.
+
+    The estimate was 1.05 to 1.5 times the measured memory in seven CPU runs, with 224x320 to
+    960x1280 pixels and max_disp 64 to 416.
     """
     height, width = size
     channels = cast(int, model.get_submodule("classifier.0.conv").in_channels)
@@ -123,7 +133,10 @@ def memory_of(model: FoundationStereo, size: tuple[float, float]) -> float:
 def fitting_scale(
     model: FoundationStereo, size: tuple[int, int], scale: float | None = None
 ) -> float:
-    """The largest scale up to 1 that fits into memory, or `scale`. ValueError if that does not."""
+    """Returns `scale` if given, else the largest scale up to 1 that fits in memory.
+
+    Raises ValueError if `scale`, or a raised --max_disp, needs too much memory.
+    """
     free = free_memory(model.device)
     fitting = scale or 1.0
     height, width = size
@@ -148,10 +161,13 @@ def predictor(
     scale: float | None = 1.0,
     refined: bool | None = False,
 ) -> Method:
-    """A function (left, right: (H, W, 3) uint8) -> disparities (H, W) float32, by `match`, and with
-    `refined` by `baselines.refine`. scale: None: the one that suits each pair. iters, refined:
-    None: as the weights say. The function also takes a pair's `further` keys, and gives the network
-    those that it has an argument for.
+    """Returns a function that maps left and right (H, W, 3) uint8 to disparity (H, W) float32.
+
+    The function calls `match`, and then `baselines.refine` if `refined`. It also takes a pair's
+    extra keys as `further`, and passes on those that the network's `forward` accepts.
+
+    scale: None chooses a scale for each pair.
+    iters, refined: None uses the value stored in the checkpoint.
     """
     found: dict = {"iters": iters, "refine": refined}
     if iters is None or refined is None:

@@ -8,7 +8,7 @@ import numpy as np
 from common.files.png import encode_fsd, write_png16
 from common.images import write_image
 
-TOLERANCE = 1.0  # pixels between the disparities of a point in the two views
+TOLERANCE = 1.0  # largest difference in pixels between a point's left and right disparity
 
 
 def consistent(disparity: np.ndarray, of_right: np.ndarray) -> np.ndarray:
@@ -25,14 +25,17 @@ def write_labels(
     disparity: np.ndarray,
     run: Callable[[np.ndarray, np.ndarray], np.ndarray],
 ) -> str:
-    """Write a pair as `tools/data.py convert` reads it, without the disparities that fail the
-    left-right check. run: the teacher, which has found `disparity`. Returns a line about it.
+    """Writes a pair in the input format of `tools/data.py convert`. Returns a log line.
+
+    Disparities that fail the left-right check are dropped.
+    run: the teacher that predicted `disparity`. It is called again for the right view.
     """
     left, right = views
     of_right = run(right[:, ::-1].copy(), left[:, ::-1].copy())[:, ::-1]
     sure = consistent(disparity, of_right)
     write_image(folder / "left" / "rgb" / f"{name}.png", left)
     write_image(folder / "right" / "rgb" / f"{name}.png", right)
-    codes = encode_fsd(np.where(sure, disparity.clip(min=1e-3), 0))  # the sky's 0 means unknown
+    # 0 encodes unknown, so a true disparity of 0 (the sky) is raised to 1e-3
+    codes = encode_fsd(np.where(sure, disparity.clip(min=1e-3), 0))
     write_png16(folder / "left" / "disparity" / f"{name}.png", codes)
     return f"{folder}: pseudo-labels for {name}, {1 - sure.mean():.0%} dropped as uncertain"

@@ -23,8 +23,9 @@ from ..formats.layouts import Pair
 
 Scene = tuple[np.ndarray, np.ndarray, list[np.ndarray]]  # points, colours and poses
 
-_CODECS = {"pfm": "pfm", "png": "div:256", "npz": ""}  # of the formats
-# Options that name files, that choose what is written, and that change only depth and points
+_CODECS = {"pfm": "pfm", "png": "div:256", "npz": ""}  # {--format: codec for `read_disparity`}
+# Groups of options to exclude from digests. _FILES name input files, _FORMATS choose what is
+# written, and _CAMERA change only depth and points
 _FILES = ("images", "left", "right", "intrinsics")
 _FORMATS = ("labels", "format", "get_pc", "low_memory")
 _FORMATS += ("z_far", "denoise_cloud", "denoise_nb_points", "denoise_radius")
@@ -34,16 +35,20 @@ _CAMERA = ("intrinsics_size", "camera", "baseline", "remove_invisible")
 def check_outputs(
     args: Namespace, pairs: list[Pair], pixels: int, job: str, weights: str | Path | None = None
 ) -> dict[Pair, list[tuple[Outputs, Item]]]:
-    """What is written for each pair: its labels first, if any. Refuses files that are in the way,
-    and results for so many pixels that do not fit on the disk. job: see `job_of`. weights: their
-    file, with which each pair gets a job of its own.
+    """Checks the output folders, and returns each pair's outputs, with its labels first if any.
+
+    Raises if other files would be overwritten or the disk is too full.
+
+    pixels: the total over all pairs, to estimate the disk space.
+    job: see `job_of`.
+    weights: the weights file. If given, each pair gets its own job digest.
     """
     inputs = [*(file for pair in pairs for file in (pair.left, pair.right)), args.intrinsics]
     results = Outputs(args.out, "stereo/infer.py", inputs, args.overwrite)
     results.former_jobs = [job]
     items = [_item(args, pair, weights or job) for pair in pairs]
     results.check(items)
-    least = 4 * (args.format == "pfm") + 4 * bool(args.intrinsics)  # bytes of a pixel
+    least = 4 * (args.format == "pfm") + 4 * bool(args.intrinsics)  # bytes per pixel
     likely = 5 + (4 + 15 * bool(args.get_pc)) * bool(args.intrinsics)
     remedy = f"use --get_pc 0 or --format {'npz' if args.x_offset else 'png'}"
     results.check_space(items, least * pixels, likely * pixels, remedy)
@@ -67,12 +72,15 @@ def write_pair(
     say: Callable[[str], None],
     folder: Path | None = None,
 ) -> Scene | None:
-    """Write a pair's disparity and its preview; with a camera also depth and points, which are
-    returned. say: gets the lines about them. folder: instead of --out.
+    """Writes a pair's disparity and a preview.
+
+    With a `camera`, also writes the depth and point cloud, and returns (points, colours, poses).
+    say: called with each log line.
+    folder: where to write, instead of --out.
     """
     base = (folder or args.out) / name
     base.parent.mkdir(parents=True, exist_ok=True)
-    match = np.arange(left.shape[1], dtype=np.float32) - disparity  # its column in the right view
+    match = np.arange(left.shape[1], dtype=np.float32) - disparity  # column in the right view
     visible = (match >= 0) & (match <= left.shape[1] - 1)
     if args.format == "npz":
         np.savez_compressed(f"{base}.npz", disparity=disparity, visible=visible)
@@ -122,7 +130,7 @@ def write_pair(
 
 
 def _beyond_png(disparity: np.ndarray) -> list[str]:
-    """What a 16-bit PNG loses of these disparities."""
+    """Returns warnings about disparities that a 16-bit PNG cannot store."""
     faults = []
     if share := np.mean(disparity >= 256):
         larger = f"larger values are clipped ({100 * share:.3g} % of the pixels)"
@@ -156,7 +164,10 @@ def _item(args: Namespace, pair: Pair, weights: str | Path) -> Item:
 
 
 def _unrecorded(out: Path, name: str) -> list[str]:
-    """The results of a version without records: the preview, and the disparity written with it."""
+    """Lists the result files of older versions, which kept no record of their outputs.
+
+    Of several disparity files, picks the one whose modification time is closest to the preview's.
+    """
     written = (out / f"{name}_disparity.jpg").stat().st_mtime
     maps = [path for kind in _CODECS if (path := out / f"{name}.{kind}").exists()]
     maps = [path for path in maps if path.suffix != ".png" or _is_kitti(path)]
@@ -174,7 +185,7 @@ def _labels_item(args: Namespace, pair: Pair, job: str) -> Item:
     files = [f"{part}/{name}.png" for part in ("left/rgb", "right/rgb", "left/disparity")]
 
     def unrecorded() -> list[str]:
-        """Labels look like any data set, but have the values of the result in --out."""
+        """Recognizes unrecorded labels: their disparities equal those of the result in --out."""
         path = args.out / _unrecorded(args.out, name)[1]
         codec = _CODECS[path.suffix[1:]]
         with blame(path):
@@ -184,7 +195,7 @@ def _labels_item(args: Namespace, pair: Pair, job: str) -> Item:
         is_same = difference.max() < 0.01 if difference.size else not labels.any()
         return files if is_same else []
 
-    # Training would pair these with the new files
+    # Also claim these names: training would pair such leftover files with the new ones
     others = [f"{side}/rgb/{name}.jpg" for side in ("left", "right")]
     others.append(f"right/disparity/{name}.png")
     return Item(name, files + others, (), unrecorded, pair.left, job, content=content_of(pair.left))

@@ -1,5 +1,7 @@
-"""What keeps networks and losses right inside another program, with its autocast, its training
-mode, its casts and its images. docs/python.md states the rules.
+"""Helpers that keep the networks and losses correct when another program calls them.
+
+They handle the caller's autocast, training mode, dtype casts and image formats. The rules are in
+docs/python.md.
 
 The file is identical in all five folders, see tests/project/test_copies.py.
 """
@@ -18,7 +20,7 @@ from torch import Tensor, nn
 
 _Arguments = ParamSpec("_Arguments")
 _Result = TypeVar("_Result")
-# Those with autocast
+# Device types that support autocast
 _DEVICES = ("cpu", "cuda", "xpu") if torch.__version__ < "2.5" else ("cpu", "cuda", "mps", "xpu")
 
 if torch.__version__ < "2.4.0.dev0":
@@ -36,11 +38,12 @@ def in_float32(function: Callable[_Arguments, _Result]) -> Callable[_Arguments, 
         for device in _DEVICES:
             if torch.is_autocast_enabled(device):
                 with torch.autocast(device, enabled=False):
-                    return wrapper(*args, **kwargs)  # it may be on for another device too
+                    # Recurse: autocast may be enabled for another device too
+                    return wrapper(*args, **kwargs)
         args, kwargs = _upcast(args), _upcast(kwargs)
         return function(*args, **kwargs)
 
-    # torch.compile limits the graphs of a code object, so each loss needs its own
+    # torch.compile limits the number of graphs per code object, so give each loss its own copy
     wrapper.__code__ = wrapper.__code__.replace(co_name=getattr(function, "__name__", "loss"))
     update_wrapper(wrapper, function)
     vars(wrapper)["__prepare_scriptable__"] = lambda: function  # what torch.jit.script compiles
@@ -58,7 +61,7 @@ def _upcast(value: Any) -> Any:
 
 
 class ExactBuffers(nn.Module):
-    """A module whose own buffers follow it to another device, but keep their dtype in a cast."""
+    """A module whose direct buffers move between devices as usual, but ignore dtype casts."""
 
     def _apply(self, fn: Callable[[Tensor], Tensor], recurse: bool = True) -> "ExactBuffers":
         before = dict(self.named_buffers(recurse=False))
@@ -71,19 +74,20 @@ class ExactBuffers(nn.Module):
 
 
 def warn_of_cast(fault: str) -> None:
-    """For a network that was cast to a dtype in which it cannot be accurate."""
+    """Warns that a network was cast to a dtype that makes it inaccurate."""
     if not torch.compiler.is_compiling():
         warnings.warn(f"{fault}: keep the weights in float32 and use autocast", stacklevel=2)
 
 
 @contextmanager
 def eval_mode(model: object) -> Iterator[None]:
-    """Eval mode inside the block; afterwards every submodule has the mode that it had before.
+    """Puts `model` in eval mode inside the block, then restores the mode of every submodule.
 
-    Autocast's cache is off in it: that would hold a second copy of the weights, and one that gives
-    the caller no gradient if it was made under no_grad.
+    Also disables autocast's weight cache. The cache would hold a second copy of the weights, and a
+    copy made under no_grad would give the caller no gradients later.
     """
-    modules = model.modules() if isinstance(model, nn.Module) else []  # or it runs an ONNX file
+    # A model that runs an ONNX file is not an nn.Module
+    modules = model.modules() if isinstance(model, nn.Module) else []
     training = [module for module in modules if module.training]
     for module in training:
         module.training = False
@@ -100,10 +104,12 @@ def eval_mode(model: object) -> Iterator[None]:
 def image_tensor(
     image: Tensor | np.ndarray, device: torch.device, white: int = 255, batches: bool = False
 ) -> Tensor:
-    """An argument of `infer` as (3, H, W) in 0..white: float32, or uint8 if it already fits.
+    """Converts an input image of `infer` to a tensor (3, H, W) in 0..white on `device`.
 
-    image: an array (H, W, 3) in 0..255, or a tensor (3, H, W), uint8 or float in 0..1; a single
-    channel is repeated. batches: a tensor may also be (B, 3, H, W), and then stays a batch.
+    The result is float32, except that a uint8 image stays uint8 if `white` is 255.
+    image: an array (H, W, 3) in 0..255, or a tensor (3, H, W), either uint8 or float in 0..1.
+        A single channel is repeated three times.
+    batches: also accept a tensor (B, 3, H, W), and keep its batch dimension.
     """
     pixels, given_white = _checked(image, (3, 1), batches)
     pixels = pixels.to(device)
@@ -116,7 +122,10 @@ def image_tensor(
 
 
 def image_array(image: Tensor | np.ndarray, alpha: bool = False) -> np.ndarray:
-    """The same as an array (H, W, 3) uint8. alpha: it may have an alpha channel, which is kept."""
+    """Converts an image (see `image_tensor`) to a uint8 array (H, W, 3).
+
+    alpha: also accept an alpha channel, and keep it.
+    """
     pixels, white = _checked(image, (4, 3, 2, 1) if alpha else (3, 1), batches=False)
     if pixels.dtype != torch.uint8:
         pixels = pixels.float() * (255 / white)
@@ -125,7 +134,10 @@ def image_array(image: Tensor | np.ndarray, alpha: bool = False) -> np.ndarray:
 
 
 def as_array(image: Any, mode: str = "RGB") -> Any:
-    """A PIL image of 8 bits as an array, in that mode; anything else as it is."""
+    """Converts a PIL image to an array, and returns any other input unchanged.
+
+    8-bit images are converted to `mode` first; images in the modes I and F keep their values.
+    """
     if not hasattr(image, "getbands"):
         return image
     return np.array(image if image.mode.startswith(("I", "F")) else image.convert(mode))
@@ -134,7 +146,7 @@ def as_array(image: Any, mode: str = "RGB") -> Any:
 def _checked(
     image: Tensor | np.ndarray, channels: tuple[int, ...], batches: bool
 ) -> tuple[Tensor, int]:
-    """An image with its channels first, and the value of white in it."""
+    """Validates `image`. Returns it as a channels-first tensor, and its white level (1 or 255)."""
     if isinstance(image, Tensor):
         is_image = image.ndim == 3 or (batches and image.ndim == 4)
         if not is_image or image.shape[-3] not in channels:
@@ -148,7 +160,7 @@ def _checked(
         if array.ndim != 3 or array.shape[-1] not in channels:
             layout = f"(H, W, {channels[0]})"
             raise ValueError(f"an image array has shape {array.shape}, expected {layout}")
-        if min(array.strides) < 0:  # a reversed axis of length 1 counts as contiguous
+        if min(array.strides) < 0:  # NumPy treats a flipped axis of length 1 as contiguous
             array = array.copy()
         pixels = torch.from_numpy(array).permute(2, 0, 1)
         white = 255
@@ -160,7 +172,10 @@ def _checked(
 
 
 def _check_range(pixels: Tensor, white: int) -> None:
-    """Warn of values that cannot be in 0..white. Noise and bicubic resizing overshoot a little."""
+    """Warns if `pixels` do not appear to be in the range 0..white.
+
+    The check is tolerant, because noise and bicubic resizing overshoot a little.
+    """
     low, high = torch.stack(pixels.float().aminmax()).tolist()
     if not -0.3 * white <= low <= high <= 1.5 * white:
         fault = f"has values far outside 0..{white}"

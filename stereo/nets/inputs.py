@@ -1,7 +1,7 @@
-"""Further inputs of the network, such as sparse disparities from a lidar.
+"""Extra network inputs, such as sparse disparities from a lidar.
 
-Give `FoundationStereo.forward` an argument that is named as a further key of the data set. Training
-and validation then pass it as the batch has it, (B, H, W, ...) if it is a map of the images' size.
+Add an argument to `FoundationStereo.forward` with the name of an extra key of the data set.
+Training and validation then pass that batch entry unchanged: (B, H, W, ...) for an image-sized map.
 """
 
 from inspect import signature
@@ -22,13 +22,13 @@ _OWN += ("name", "path", "set", "position", "bad")
 
 
 def further_inputs(model: nn.Module, batch: dict[str, Any]) -> Inputs:
-    """The further keys of a batch that `forward` has an argument for."""
+    """Returns the extra entries of `batch` that `model.forward` has an argument for."""
     names = signature(model.forward).parameters
     return {name: batch[name] for name in names if name in batch and name not in _OWN}
 
 
 def resize_maps(inputs: Inputs, size: Size, new_size: Size) -> Inputs:
-    """Inputs with the maps of one size at another, by the nearest pixel. Values are not scaled."""
+    """Resizes the maps of `size` to `new_size` by nearest neighbour, without scaling the values."""
     resized = dict(inputs)
     for name in _maps(inputs, size):
         for axis, (old, new) in enumerate(zip(size, new_size, strict=True), 1):
@@ -38,7 +38,7 @@ def resize_maps(inputs: Inputs, size: Size, new_size: Size) -> Inputs:
 
 
 def pad_maps(inputs: Inputs, size: Size, pads: tuple[int, int, int, int]) -> Inputs:
-    """Inputs with zeros around the maps of this size. pads: left, right, top, bottom."""
+    """Zero-pads the maps in `inputs` that have this `size`. pads: left, right, top, bottom."""
     padded = dict(inputs)
     for name in _maps(inputs, size):
         channels = (0, 0) * (inputs[name].ndim - 3)
@@ -52,7 +52,7 @@ def _maps(inputs: Inputs, size: Size) -> list[str]:
 
 
 def same_view_fault(left: np.ndarray | Tensor, right: np.ndarray | Tensor) -> str:
-    """What to warn of if a pair is one image twice; else ""."""
+    """Returns a warning message if `left` and `right` are the same image, else an empty string."""
     if isinstance(left, Tensor) and isinstance(right, Tensor):
         is_same = left.device == right.device and torch.equal(left, right)
     else:

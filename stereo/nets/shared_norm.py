@@ -1,7 +1,7 @@
-"""Batch norms with the statistics of all GPUs, for which the host does not wait.
+"""BatchNorm with statistics across all GPUs, without host-device synchronization.
 
-nn.SyncBatchNorm asks the device which ranks had no samples, three times a call: 447 waits in the
-published step. Here every rank has samples. The kernels, and so the results, are the same.
+nn.SyncBatchNorm syncs three times per call to find ranks without samples: 447 syncs per step of the
+published config. Here every rank has samples. The kernels, and so the results, are the same.
 """
 
 from typing import Any, cast
@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 
 class SharedBatchNorm(nn.SyncBatchNorm):
-    """For norms with weights, running statistics and a momentum, in the default process group."""
+    """Needs affine weights, running statistics and a momentum. Uses the default process group."""
 
     def forward(self, input: Tensor) -> Tensor:
         if not self.training:
@@ -23,8 +23,9 @@ class SharedBatchNorm(nn.SyncBatchNorm):
 
 
 def share_batch_norms(model: nn.Module) -> nn.Module:
-    """The model, which is on a GPU, with a `SharedBatchNorm` in place of each batch norm. Those
-    without weights, running statistics or a momentum become PyTorch's own SyncBatchNorm.
+    """Replaces each BatchNorm of `model`, which must be on a GPU, with a `SharedBatchNorm`.
+
+    Norms without affine weights, running statistics or a momentum become nn.SyncBatchNorm instead.
     """
     model = nn.SyncBatchNorm.convert_sync_batchnorm(model)
     for module in model.modules():
@@ -36,7 +37,7 @@ def share_batch_norms(model: nn.Module) -> nn.Module:
 
 
 class Normalize(torch.autograd.Function):
-    """x (B, C, ...) by the mean and variance of all ranks, whose batches may differ in size."""
+    """Normalizes x (B, C, ...) by the mean and variance over all ranks. Batch sizes may differ."""
 
     @staticmethod
     def forward(ctx: Any, x: Tensor, weight: Tensor, bias: Tensor, norm: Any) -> Tensor:
@@ -46,7 +47,7 @@ class Normalize(torch.autograd.Function):
         count = mean.new_full((1,), x.numel() // channels)
         table = mean.new_zeros(distributed.get_world_size(), 2 * channels + 1)
         table[distributed.get_rank()] = torch.cat([mean, factor, count])
-        distributed.all_reduce(table)  # gathers the rows, with any backend
+        distributed.all_reduce(table)  # acts as an all-gather, and works with any backend
         means, factors, counts = (part.contiguous() for part in table.split(channels, 1))
         running = norm.running_mean, norm.running_var, norm.momentum
         mean, factor = torch.batch_norm_gather_stats_with_counts(
@@ -61,7 +62,7 @@ class Normalize(torch.autograd.Function):
         given = _laid_out_as(x, grad), x, mean, factor, weight
         *sums, to_weight, to_bias = torch.batch_norm_backward_reduce(*given, True, True, True)
         sums = torch.stack(sums)
-        distributed.all_reduce(sums)  # DDP does that for the weight and the bias
+        distributed.all_reduce(sums)  # DDP reduces the weight and bias gradients itself
         to_x = torch.batch_norm_backward_elemt(*given, sums[0], sums[1], counts)
         return to_x, to_weight, to_bias, None
 
@@ -75,7 +76,9 @@ def dense(x: Tensor) -> Tensor:
 
 
 def _laid_out_as(x: Tensor, grad: Tensor) -> Tensor:
-    """The gradient in the layout of x. Otherwise the kernels copy both to channels-first, and sum
-    each channel on a single multiprocessor.
+    """Returns `grad` in the memory layout of `x`.
+
+    If the layouts differ, the kernels copy both tensors to channels-first and sum each channel on a
+    single multiprocessor.
     """
     return grad if grad.stride() == x.stride() else torch.empty_like(x).copy_(grad)

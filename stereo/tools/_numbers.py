@@ -1,4 +1,7 @@
-"""Where `data.py convert` writes each pair. A pair keeps its number, so that lists stay valid."""
+"""Assigns each pair its folder and number for `data.py convert`.
+
+A pair keeps its number across conversions, so that existing lists of pairs stay valid.
+"""
 
 import os
 from collections.abc import Sequence
@@ -23,7 +26,10 @@ _REMEDY += " into subfolders of one folder and convert that"
 
 
 def open_sources(pairs: Sequence[Pair], outputs: Outputs, item: Item, val: int) -> Sources:
-    """The pairs as sources, each with a side and a number. InTheWay if they cannot be written."""
+    """Returns `pairs` as `Sources`, each with a split (train or val) and a number.
+
+    Raises InTheWay if existing files prevent writing them.
+    """
     places = _places_in(outputs.folder)
     folders = {Path(pair.left).parent for pair in pairs}
     root = getattr(pairs, "root", None) or Path(os.path.commonpath(folders))
@@ -52,7 +58,7 @@ def _source_of(pair: Pair) -> Source:
     others = {role: path for role, path in paths.items() if path}
     scene = os.path.dirname(pair.disparity)  # a pair's name may be that of a folder or of a file
     codec = pair.codec
-    with suppress(OSError, ValueError):  # the conversion names the fault
+    with suppress(OSError, ValueError):  # the conversion reports the error later
         codec = codec_of(pair)
     options = codec, pair.sparse, pair.x_offset
     return Source(pair.name, Path(pair.left), {"left": pair.left}, others, options, scene)
@@ -64,7 +70,7 @@ def _sides(sources: Sequence[Source], val: int) -> list[str]:
 
 
 def _places_in(out: Path) -> dict[str, tuple[str, int]]:
-    """{pair: (side, number)} of a converted set, by its record or else by its names.txt files."""
+    """Returns {pair name: (split, number)} from the record in `out`, or else from names.txt."""
     notes = {entry.name: entry.notes for entry in read_entries(out)}
     recorded = {place: name for name, numbers in notes.items() for place in numbers.items()}
     places = {}
@@ -78,7 +84,10 @@ def _places_in(out: Path) -> dict[str, tuple[str, int]]:
 
 
 def _check(sources: Sources, pairs: Sequence[Pair], item: Item) -> None:
-    """The converted set is replaced as a whole, so it must not contain pairs of another source."""
+    """Checks the output folder. Raises OtherSource if it has pairs of another source.
+
+    They would be lost, as the converted data set is replaced as a whole. --overwrite allows that.
+    """
     outputs = sources.outputs
     if sources.stored and not outputs.overwrite:
         is_known = any(map(partial(_is_stored, sources), sources.all, pairs))
@@ -91,7 +100,10 @@ def _check(sources: Sources, pairs: Sequence[Pair], item: Item) -> None:
 
 
 def _protect(sources: Sources, item: Item) -> None:
-    """The whole set is one item: set aside what changes in it if any pair has lost an image."""
+    """Marks the output as irreplaceable if any stored pair's source image is gone or has changed.
+
+    The whole data set is a single `Item`, so all files that change are then set aside.
+    """
     outputs = sources.outputs
     if outputs.overwrite:
         return
@@ -105,7 +117,10 @@ def _protect(sources: Sources, item: Item) -> None:
 
 
 def _is_stored(sources: Sources, source: Source, pair: Pair) -> bool:
-    """Whether a pair is in the set. Version 0.12 kept no fingerprints, so its image is compared."""
+    """Whether `pair` is already in the converted data set.
+
+    Records of version 0.12 have no fingerprints, so for those the left images are compared.
+    """
     side = sources.stored.get(source.name)
     if not (side and source.earlier) or source.earlier.files:
         return bool(side and source.earlier)
@@ -117,7 +132,7 @@ def _is_stored(sources: Sources, source: Source, pair: Pair) -> bool:
 
 
 def _number_new_pairs(sources: Sources) -> None:
-    """Each side is numbered from 0, and no number is given to a second pair."""
+    """Numbers the new pairs. Each split is numbered from 0, and numbers are never reused."""
     if not any(source.earlier for source in sources.all):  # another source replaces the set
         for entry in sources.absent.values():
             entry.notes.clear()

@@ -26,11 +26,11 @@ from common.sets.collage import detailed_place, read_photos
 
 from .data import noise, pairs_item, write_pair
 
-FINER = 2  # drawn at this many times the size, for smooth edges
+FINER = 2  # supersampling factor, for smooth edges
 
 
 class Piece(NamedTuple):
-    """A surface as the left camera sees it: maps (H, W, ...) over its whole image."""
+    """A surface as seen by the left camera, stored as full-image maps (H, W, ...)."""
 
     colour: np.ndarray  # uint8
     shape: np.ndarray  # uint8, 255 where the piece is
@@ -44,7 +44,7 @@ def draw_piece(
     nearest: tuple[float, float],
     is_ground: bool,
 ) -> Piece:
-    """nearest: range of the disparity in the middle of the piece."""
+    """Returns a random textured surface. nearest: the range of the disparity at its centre."""
     height, width = size
     middle = rng.uniform(0, 1, 2) * (width, height)
     rows, columns = np.mgrid[:height, :width].astype(np.float32)
@@ -58,7 +58,7 @@ def draw_piece(
     disparity = disparity + slope[0] * x + slope[1] * y + waves
 
     colour = place_photo(rng, photos, columns, rows)
-    if rng.random() < 0.2:  # some things have hardly any texture
+    if rng.random() < 0.2:  # simulate weakly textured objects
         mean = np.broadcast_to(np.array(cv2.mean(colour)[:3]), colour.shape).astype(np.uint8)
         plain = rng.uniform(0.3, 0.9)
         colour = cv2.addWeighted(colour, 1 - plain, mean, plain, 0)
@@ -69,7 +69,7 @@ def draw_piece(
 def draw_floor(
     rng: Generator, photos: list[np.ndarray], size: tuple[int, int], far: float, near: float
 ) -> Piece:
-    """A floor or table from the disparity `far` at its end to `near` at the lower rim."""
+    """Returns a floor or table with disparity `far` at its far edge, `near` at the image bottom."""
     height, width = size
     rows, columns = np.mgrid[:height, :width].astype(np.float32)
     end = rng.uniform(0.1, 0.8) * height
@@ -77,7 +77,7 @@ def draw_floor(
     tilt = rng.normal(0, 0.05) * columns / width
     share = (rows + tilt * height - end) / (height - end)
     disparity = far + (near - far) * share.clip(0)
-    distance = near / disparity  # and so does its pattern shrink
+    distance = near / disparity  # the texture shrinks with distance
     colour = place_photo(rng, photos, columns * distance, -height * distance)
     shape = np.where(share > 0, np.uint8(255), np.uint8(0))
     return Piece(colour, shape, disparity.astype(np.float32))
@@ -86,12 +86,13 @@ def draw_floor(
 def place_photo(
     rng: Generator, photos: list[np.ndarray], columns: np.ndarray, rows: np.ndarray
 ) -> np.ndarray:
-    """Part of a photograph, turned, magnified, and mirrored at its borders. Its middle, the richest
-    in detail of three places, comes to the origin of (columns, rows).
+    """Samples a randomly rotated and scaled photo, mirrored at its borders, at (columns, rows).
+
+    The origin of (columns, rows) maps to the most detailed of three random photo positions.
     """
     photo, (x, y) = detailed_place(rng, photos)
     angle = rng.normal(0, 0.3) + rng.choice([0, 0, 0, np.pi / 2])
-    step = 2 ** rng.uniform(-0.7, 1) / FINER  # pixels of the photograph for one of ours
+    step = 2 ** rng.uniform(-0.7, 1) / FINER  # photo pixels per rendered pixel
     cos, sin = step * np.cos(angle), step * np.sin(angle)
     u = (cos * columns - sin * rows + x).astype(np.float32)
     v = (sin * columns + cos * rows + y).astype(np.float32)
@@ -99,7 +100,7 @@ def place_photo(
 
 
 def draw_shape(rng: Generator, x: np.ndarray, y: np.ndarray) -> np.ndarray:
-    """A box, an ellipse, a bar or a blob about the origin of (x, y), which are in image widths."""
+    """Returns the mask of a box, ellipse, bar or blob around the origin. x, y: in image widths."""
     angle = rng.uniform(0, np.pi)
     along = np.cos(angle) * x + np.sin(angle) * y
     across = np.cos(angle) * y - np.sin(angle) * x
@@ -117,11 +118,11 @@ def draw_shape(rng: Generator, x: np.ndarray, y: np.ndarray) -> np.ndarray:
 
 
 def seen_from_right(piece: Piece) -> Piece:
-    """The same piece in the right camera's image, where x on the left is at x - disparity."""
+    """Warps `piece` to the right view, where the left view's column x is at x - disparity."""
     rows, columns = np.mgrid[: len(piece.shape), : piece.shape.shape[1]].astype(np.float32)
     disparity = piece.disparity
     border = cv2.BORDER_REPLICATE
-    for _ in range(6):  # its slope is far below 1, so this converges
+    for _ in range(6):  # fixed-point iteration; converges as the disparity's slope is far below 1
         place = columns + disparity
         disparity = cv2.remap(piece.disparity, place, rows, cv2.INTER_LINEAR, borderMode=border)
     place = columns + disparity
@@ -132,7 +133,7 @@ def seen_from_right(piece: Piece) -> Piece:
 
 
 def compose(pieces: list[Piece]) -> tuple[np.ndarray, np.ndarray]:
-    """Image (H, W, 3) uint8 and disparities (H, W) at their final size; the nearest piece wins."""
+    """Composites `pieces` by depth. Returns the downsampled image (H, W, 3) uint8 and disparity."""
     colour, _, disparity = (part.copy() for part in pieces[0])
     for piece in pieces[1:]:
         wins = cv2.bitwise_and(piece.shape, cv2.compare(piece.disparity, disparity, cv2.CMP_GT))
@@ -145,7 +146,7 @@ def compose(pieces: list[Piece]) -> tuple[np.ndarray, np.ndarray]:
 
 
 def photograph(rng: Generator, view: np.ndarray, blur: float, grain: float) -> np.ndarray:
-    """What a camera makes of a view: blur, exposure and noise."""
+    """Applies camera effects to `view`: blur, exposure changes and noise."""
     if blur > 0.2:
         view = cv2.GaussianBlur(view, (0, 0), blur)
     view = view * rng.normal(1, 0.03, 3) + rng.normal(0, grain, view.shape)
@@ -158,7 +159,7 @@ def collage(
     size: tuple[int, int] = (128, 224),
     largest: float = 60.0,
 ) -> tuple[list[np.ndarray], list[np.ndarray]]:
-    """Views (H, W, 3) uint8 and their disparities (H, W) float32, left and right."""
+    """Returns [left, right] images (H, W, 3) uint8 and [left, right] disparities (H, W) float32."""
     fine = size[0] * FINER, size[1] * FINER
     far = rng.uniform(0.03, 0.5) * largest * FINER
     near = max(rng.uniform(0.5, 1) * largest * FINER, 1.1 * far)
@@ -194,7 +195,7 @@ def main() -> None:
     with locked(args.out), outputs.converting(pairs_item()) as target:
         for number in progress_bar(range(args.pairs), "collage", unit="pair"):
             rng = np.random.default_rng([args.seed, number])
-            photos = folders[rng.integers(len(folders))]  # each folder in as many pairs
+            photos = folders[rng.integers(len(folders))]  # every folder is equally likely
             write_pair(target, f"{number:05d}", *collage(rng, photos, size))
 
 

@@ -36,11 +36,11 @@ _DEFAULTS = yaml.safe_load(yaml.safe_dump(FoundationStereo.__init__.__kwdefaults
 # The official code reads these from cfg.yaml and has no defaults for them
 _SIZES = ("max_disp", "corr_levels", "corr_radius", "hidden_dims", "n_gru_layers")
 _REQUIRED = {key: _DEFAULTS[key] for key in _SIZES} | {"n_downsample": 2, "mixed_precision": True}
-# Other keys of the input's cfg.yaml describe its training, and may contain local paths
+# Keys copied from the input's cfg.yaml. The others describe its run and may contain local paths
 _COPIED = (*_REQUIRED, "valid_iters", "low_memory", "corr_implementation", "slow_fast_gru")
-# The official code has layers for only the default value of these
+# Arguments for which the official code supports only the default value
 _FIXED = ("hidden_dims", "n_gru_layers", "volume_dim", "cnn_dims", "cnn_depths")
-# It reads these from cfg.yaml, or they only concern the training
+# Arguments that may have any value: the official code reads them, or they only affect training
 _SAME = ("vit_size", "max_disp", "corr_levels", "corr_radius", "checkpointing", "bn_frozen")
 _OVER_HEADS = "note: these weights attend over heads: use official code after commit b5de537"
 _OVER_DISPARITIES = (
@@ -68,14 +68,14 @@ def _read_config(path: Path) -> dict:
 
 
 def _network(cfg: dict) -> dict:
-    """All arguments of the network that a cfg.yaml describes."""
+    """Returns all network arguments for the cfg.yaml content `cfg`, with defaults filled in."""
     return {key: cfg.get(key, default) for key, default in _DEFAULTS.items()}
 
 
 def _write(path: Path, weights: dict[str, torch.Tensor], stored: dict, progress: dict) -> None:
-    """Write weights in the format that the suffix names."""
+    """Saves the weights with their metadata. The suffix of `path` selects the format."""
     if path.suffix == ".safetensors":
-        # Copies, as that format refuses the norms that have two names
+        # Clone: safetensors rejects shared tensors, and some norm layers have two names
         tensors = {name: value.contiguous().clone() for name, value in weights.items()}
         save_safetensors(tensors, path, {key: json.dumps(value) for key, value in stored.items()})
         return
@@ -84,13 +84,13 @@ def _write(path: Path, weights: dict[str, torch.Tensor], stored: dict, progress:
 
 
 def _differences(network: dict, inference: dict) -> list[str]:
-    """A line for each reason why the official code would not compute what ours does."""
-    added = network.keys() - {*_FIXED, *_SAME, "legacy_head_attention"}  # by a user
+    """Returns one message for each reason why the official code would give different results."""
+    added = network.keys() - {*_FIXED, *_SAME, "legacy_head_attention"}  # user-added arguments
     own = [key for key in (*_FIXED, *sorted(added)) if network[key] != _DEFAULTS[key]]
     if network["vit_size"] is None:
         own.append("vit_size")
     if own:
-        # A user's argument may be a path, and this line goes into the model card
+        # This goes into the model card, so omit user-added values, which may be paths
         values = ", ".join(key if key in added else f"{key}={network[key]}" for key in own)
         return [f"{card.CANNOT_LOAD}: it does not support {values}"]
     lines = [_OVER_HEADS if network["legacy_head_attention"] else _OVER_DISPARITIES]
@@ -106,10 +106,10 @@ def main() -> None:
     args = convert.parse(__doc__, file_of, "a file for the official code, or FOLDER/ to upload")
     weights, about = convert.read(args)
     arguments = yaml.safe_load(yaml.safe_dump(arguments_of(weights, about, args.input)))
-    if args.to_folder:  # they may come from a cfg.yaml
+    if args.to_folder:  # arguments from a cfg.yaml may contain local paths
         arguments = without_paths(arguments)
     beside = args.output.parent / "cfg.yaml"
-    existing = {} if args.to_folder else _read_config(beside)  # a folder gets its own
+    existing = {} if args.to_folder else _read_config(beside)  # a folder gets a new cfg.yaml
     if existing and _network(existing) != _network(arguments):
         raise ValueError(f"{beside} belongs to another network: choose another folder")
     original = _read_config(find_weights(args.input).with_name("cfg.yaml"))

@@ -1,1 +1,1 @@
-"""The parts of train.py: compiling, the comparison with SGBM, and earlier runs."""
+"""Helpers for train.py: compilation, the comparison with SGBM, and resuming old runs."""

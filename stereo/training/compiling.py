@@ -1,9 +1,9 @@
 """The regions that `compile=true` compiles: the iterations of a training step.
 
-An iteration is two graphs, with the gathers from the cost volumes between them. These stay eager:
-their backward pass adds to one gradient in place, which a graph would copy in every iteration.
-The graphs serve any image size. The features, the cost volume, the hourglass, validation and
-drawing run eagerly.
+Each iteration is two graphs, with the cost-volume gathers between them. The gathers stay eager:
+their backward pass accumulates into one gradient in place, which a graph would copy in every
+iteration. The graphs work for any image size. The features, the cost volume, the hourglass,
+validation and visualization run eagerly.
 """
 
 from collections.abc import Callable
@@ -26,7 +26,7 @@ _AUTOCAST_LAYERS = (nn.Conv2d, nn.ConvTranspose2d, nn.Linear, ConvInParts)
 
 
 def compile_regions(state: TrainState, cfg: Config, tell: Callable[[str], None]) -> None:
-    """Compile as `cfg.compile` says. `tell` gets the lines for the log, now and during the run."""
+    """Compiles the regions if `cfg.compile` is enabled. `tell` logs, now and during the run."""
     if not (cfg.compile and can_compile(tell)):
         return
     report_failures(tell)
@@ -44,7 +44,7 @@ def _iterations(
     detail: Tensor,
     any_size: bool,
 ) -> list[Callable]:
-    """For each iteration, a function in place of `iterate` in `FoundationStereo.forward`."""
+    """Returns one function per iteration, to replace `iterate` in `FoundationStereo.forward`."""
     context = [_channels_last(x) for x in context]
     iteration = _Iteration(model, context, attention, _channels_last(detail), any_size)
 
@@ -91,8 +91,9 @@ class _Iteration(nn.Module):
         return hidden, lookup, disparity, full
 
     def mark_sizes(self, tensors: list[Tensor], count: int) -> None:
-        """Have one graph serve all sizes of the last `count` dimensions. With `dynamic=True`, sizes
-        that happen to be equal in the first step would be assumed to stay equal.
+        """Marks the last `count` dimensions as dynamic, so that one graph handles all sizes.
+
+        `dynamic=True` would assume that sizes which happen to be equal in step 1 stay equal.
         """
         if self.any_size:
             for tensor in tensors:
@@ -101,7 +102,7 @@ class _Iteration(nn.Module):
 
 
 def _positions(disparity: Tensor, levels: int) -> list[Tensor]:
-    """Where each of `CostLookup.all_volumes` is read."""
+    """Returns the lookup positions for each volume of `CostLookup.all_volumes`."""
     match = torch.arange(disparity.shape[-1], device=disparity.device) - disparity
     positions = []
     for level in range(levels):
@@ -133,11 +134,11 @@ def _update(
 
 
 def _weight_views(module: nn.Module, count: int) -> list[dict[str, Tensor]]:
-    """The parameters of `module` once for each iteration, for `functional_call`.
+    """Returns one set of views of `module`'s parameters per iteration, for `functional_call`.
 
-    A graph would cast each weight and change its layout in every call, and each gradient would be
-    added by a kernel of its own. Here the weights are converted once, and the gradients of their
-    views are stacked and summed at the end.
+    Otherwise the graph would cast each weight and change its layout in every call, and each
+    gradient would be accumulated by a separate kernel. Here the weights are converted once, and the
+    gradients of their views are stacked and summed at the end.
     """
     weights: list[dict[str, Tensor]] = [{} for _ in range(count)]
     for prefix, layer in module.named_modules():
@@ -149,7 +150,7 @@ def _weight_views(module: nn.Module, count: int) -> list[dict[str, Tensor]]:
 
 
 def _converted(weight: Tensor) -> Tensor:
-    """In autocast's dtype, and in the layout that Inductor chooses for convolutions."""
+    """Converts `weight` to the autocast dtype and to Inductor's layout for convolutions."""
     device = weight.device.type
     dtype = weight.dtype
     if torch.is_autocast_enabled(device) and dtype != torch.float64:

@@ -1,5 +1,7 @@
-"""The head for the initial disparity learns only from a loss on it, as the iterations start from a
-detached copy. The losses of stereo_v1.json read only the iterations.
+"""Adds a loss term for the initial disparity if the config has none.
+
+The iterations start from a detached copy of the initial disparity, so its head learns only from a
+direct loss. The losses in stereo_v1.json supervise only the iterations.
 """
 
 from typing import Any
@@ -16,7 +18,7 @@ _TERM = {"function": "initial_disparity_loss", "weight": 1.0}
 
 
 def add_if_missing(cfg: config.Config, run: Run) -> None:
-    """Add such a term to a new run from scratch. Other runs keep their loss, with a warning."""
+    """Adds the term to a new run from scratch. Other runs keep their loss and get a warning."""
     rows = {label: row for label, row in cfg.loss.items() if any(map(_counts, row.values()))}
     terms = [term for row in rows.values() for term in row.values()]
     if any(_NAME in row for row in rows.values()) or any(_reads_it(it, cfg) for it in terms):
@@ -38,7 +40,7 @@ def _counts(term: dict[str, Any]) -> bool:
 
 
 def _reads_it(term: dict[str, Any], cfg: config.Config) -> bool:
-    """Whether a term has a gradient for the initial disparity, which is tried on a small map."""
+    """Whether `term` gives the initial disparity a gradient. Tested on a small dummy map."""
     truth = torch.ones(1, 16, 16)
     batch = {"disparity": truth, "disparity_mask": truth > 0, "label": torch.zeros(1)}
     out = _Outputs(init=torch.ones(1, 1, 4, 4, requires_grad=True), batch=batch)
@@ -46,7 +48,7 @@ def _reads_it(term: dict[str, Any], cfg: config.Config) -> bool:
     try:
         with torch.enable_grad():
             loss = FUNCTIONS[term["function"]](out, truth, truth > 0, **term.get("params", {}))
-    except KeyError:  # it reads an added head, or a key of the data
+    except KeyError:  # the loss reads a custom head's output, or an extra key of the data
         return _counts(term) and out.is_init_read
     return _counts(term) and loss.requires_grad
 

@@ -1,4 +1,4 @@
-"""What runs of earlier versions need to resume with the same command."""
+"""Backward compatibility: lets runs of earlier versions resume with the same command."""
 
 from common import config
 from common.checkpoint import Checkpoints
@@ -12,13 +12,14 @@ ONE_WAY = ["disparity_stretching", "flipping"]  # `stereo_augmentation: true` up
 
 
 def keep_augmentation(cfg: config.Config, saved: Saved | None, log: Logger) -> None:
-    """Where a resumed run began with the earlier meaning of `stereo_augmentation: true`, spell that
-    out in `cfg`. The run's record then holds it for the next resume.
+    """Keeps the old meaning of `stereo_augmentation: true` for a run that began with it.
+
+    Writes the explicit list into `cfg`, so that the run's record has it for the next resume.
     """
     if not (saved and saved.folder and saved.resumes):
         return
     files = Checkpoints(saved.folder, say=log.text).record()["steps"].get(saved.step, {})
-    is_early = any(files.values())  # those versions recorded a checksum for each file
+    is_early = any(files.values())  # only early versions recorded a checksum for each file
     stored = saved.record.options or config.flatten(cfg, lists=True)
     sections = {"data": cfg.data}
     for i, entry in enumerate(cfg.data.datasets or []):
@@ -34,8 +35,9 @@ def keep_augmentation(cfg: config.Config, saved: Saved | None, log: Logger) -> N
 
 
 def keep_random_cnn(cfg: config.Config, saved: Saved | None, log: Logger) -> None:
-    """Where a resumed run began with a random EdgeNeXt, spell that out in `cfg`. Up to 6f41629 it
-    was only downloaded together with the monocular branch.
+    """Sets `cfg.allow_random_cnn` if the resumed run started with a random EdgeNeXt.
+
+    Up to commit 6f41629, its weights were only downloaded together with the monocular branch.
     """
     if not (saved and saved.folder and saved.resumes):
         return
@@ -51,7 +53,8 @@ def keep_random_cnn(cfg: config.Config, saved: Saved | None, log: Logger) -> Non
 
 
 def trains_to_config_range(run: Run) -> bool:
-    """Whether the run began before 0.12, and so trains up to the config's disparity range, not
-    that of its weights.
+    """Whether the run began before 0.12.
+
+    Such a run takes its disparity range for training from the config, not from its weights.
     """
     return run.first_format < 7

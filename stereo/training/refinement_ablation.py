@@ -18,7 +18,7 @@ from ..dataset import StereoSet
 from ..eval import predictor, validate
 from ..weights import SETTINGS
 
-_PAIRS = FEW  # of each held-out set, at most, which bounds the time
+_PAIRS = FEW  # maximum number of pairs per held-out set, to limit the run time
 
 
 def refinement_of(state: TrainState, sets: list[StereoSet], cfg: Config) -> Refinement:

@@ -20,21 +20,24 @@ def reconstruct(
     hull_only: bool = False,
     progress: bool = True,
 ) -> "Trimesh":
-    """The mesh of the six views in a folder: closed, outward-facing, with sRGB vertex colours.
+    """Reconstructs a closed, outward-facing mesh with sRGB vertex colours from six views.
 
-    folder: as infer.py writes it, with or without --published, or a rendered training object.
-    hull_only: stop at the visual hull. progress: show a progress bar. ValueError or OSError names
-    the file and the cause.
+    folder: an output of infer.py, with or without --published, or a rendered training object.
+    hull_only: stop at the visual hull.
+    progress: show a progress bar.
+
+    Raises ValueError or OSError with the file's name and the cause.
 
     The mesh has the front camera's axes: x right, y up, z towards the viewer. The origin is at the
     centre of the images, which are 1.35 units wide.
 
-    Method. The paper fits a neural signed distance field; this fits a dense grid.
+    Method. The paper fits a neural signed distance field; this function fits a dense grid.
     1. The views are aligned by their masks, and the grid starts as their visual hull.
-    2. Adam fits it to random rays, first at a coarse and then at a fine resolution. At a ray's
-       first hit the normal should be that of the view, and the smallest distance along the ray
-       should be its distance to the outline. Eikonal and Laplacian terms keep the grid a smooth
-       distance field. A horizontal shift of each view is fitted with it.
+    2. Adam optimizes the grid on random rays, first at a coarse and then at a fine resolution. The
+       normal at a ray's first hit should match the view's normal map, and the smallest signed
+       distance along the ray should equal the ray's distance to the silhouette. Eikonal and
+       Laplacian terms keep the grid a smooth distance field. A horizontal shift of each view is
+       optimized jointly.
     3. Marching cubes extracts the surface, and each vertex is coloured by the views that show it.
     """
     require_packages()

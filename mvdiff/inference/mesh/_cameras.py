@@ -14,7 +14,7 @@ from ._views import CAMERAS, IMAGE_WIDTH
 
 
 class Cameras(NamedTuple):
-    """Generated views are a little off-centre, each in its own way, so each has a shift."""
+    """Orthographic cameras with a 2-D shift each, as generated views are slightly off-centre."""
 
     axes: Tensor  # (V, 3, 3): see CAMERAS
     shifts: Tensor  # (V, 2): where the origin appears in each image
@@ -49,8 +49,10 @@ def to_coordinates(rows: np.ndarray, columns: np.ndarray, size: int) -> np.ndarr
 
 
 def align_cameras(masks: np.ndarray, device: torch.device) -> Cameras:
-    """Cameras with the shifts that follow from the masks (V, R, R) alone: all views see the same
-    top and bottom, and opposite views see mirror images. The front view is not shifted.
+    """Returns cameras whose shifts are estimated from the masks (V, R, R) alone.
+
+    Assumes that the object's top and bottom line up in all views, and that opposite views are
+    mirror images. The front view is not shifted.
     """
     centers = {}  # of the bounding boxes
     for view, mask in zip(VIEWS, masks, strict=True):
@@ -66,8 +68,10 @@ def align_cameras(masks: np.ndarray, device: torch.device) -> Cameras:
 
 
 def shift_cameras(cameras: Cameras, sideways: Tensor) -> Cameras:
-    """Cameras with further horizontal shifts (V,), without the parts that would let the object
-    drift: a shift of the front view, and shifts that equal a motion along z.
+    """Adds the horizontal shifts `sideways` (V,) to the cameras.
+
+    Two components are removed first, because they would let the object drift: the shift of the
+    front view, and any shifts that are equivalent to a translation along z.
     """
     sideways = F.pad(sideways[1:], (1, 0))
     drift = F.normalize(cameras.axes[:, 2, 0], dim=0)  # how a motion along z shifts each view

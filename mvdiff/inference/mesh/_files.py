@@ -18,7 +18,7 @@ FORMATS = (".ply", ".glb", ".obj")
 
 
 def require_packages() -> None:
-    """ValueError says what to install if an optional package is missing."""
+    """Raises ValueError with the install command if an optional package is missing."""
     missing = [name for module, name in PACKAGES.items() if find_spec(module) is None]
     if missing:
         remedy = f"pip install {' '.join(missing)}, or pip install -r requirements-meshes.txt"
@@ -53,12 +53,12 @@ def _matte(gltf: dict) -> None:
 
 
 def vertex_colors(mesh: "Trimesh") -> np.ndarray:
-    """(N, 3) uint8 RGB."""
+    """Returns the vertex colours as (N, 3) uint8 RGB."""
     return np.asarray(mesh.visual.vertex_colors)[:, :3]  # type: ignore
 
 
 def read_mesh(path: Path) -> "Trimesh":
-    """All triangles of a mesh file, without materials. ValueError or OSError names the file."""
+    """Loads a mesh without its materials. Raises ValueError or OSError with the file's name."""
     import trimesh
 
     if not path.is_file():

@@ -1,4 +1,4 @@
-"""Fitting a grid of signed distances to the outlines and normals of the views."""
+"""Fitting a grid of signed distances to the silhouettes and normals of the views."""
 
 import math
 from typing import NamedTuple
@@ -20,30 +20,30 @@ from ._views import IMAGE_WIDTH, Views
 REFERENCE_SIZE = 256  # pixels
 COARSE_CELLS = 64  # along the longest side of the grid
 FINE_CELLS = 96
-OUTLINE_WEIGHT = 3.0  # relative to the normals' loss, like the next two
+OUTLINE_WEIGHT = 3.0  # this weight and the next two are relative to the normal loss
 EIKONAL_WEIGHT = 0.1
 SMOOTHNESS_WEIGHT = 0.2
-RIDGE_POWER = 4  # how much the smoothing spares the middle of a thin part; 0: not at all
-SMALLEST_SIZE = 64  # pixels; smaller views get the same settings
-LARGEST_SIZE = 512  # and larger ones these, which bounds the time
+RIDGE_POWER = 4  # higher values smooth the middle of a thin part less; 0 smooths it like the rest
+SMALLEST_SIZE = 64  # pixels; smaller views use the settings for this size
+LARGEST_SIZE = 512  # pixels; larger views use the settings for this size, to bound the run time
 
 COARSE_STEPS = 400
 FINE_STEPS = 80
 RAYS = 500  # per view and step
 LEARNING_RATE = 0.07  # cells per step; it falls to a tenth in each stage
 SHIFT_LEARNING_RATE = 6e-4  # scene units per step
-STRIDES = (8, 4, 2, 1)  # cells between the nodes of the grids of corrections
+STRIDES = (8, 4, 2, 1)  # node spacing of each correction grid, in cells
 
 BOX_MARGIN = 0.04  # scene units between the visual hull and the border of the grid
-RAY_MARGIN = 3.0  # cells outside the outline in which rays are cast
-HULL_SLACK = 2.0  # cells that the surface may leave the hull; further out, specks would catch rays
+RAY_MARGIN = 3.0  # rays are cast up to this many cells outside the silhouette
+HULL_SLACK = 2.0  # cells the surface may extend beyond the hull; floaters past it would block rays
 OUTLINE_BLUR = 0.6  # pixels; smooths the staircase of a binary mask
-INSIDE_DEPTH = 0.5  # cells that a ray well inside the outline must reach below the surface
-OUTSIDE_BAND = 1.0  # cells outside the outline in which a ray must pass near the surface
+INSIDE_DEPTH = 0.5  # a ray well inside the silhouette must reach this many cells below the surface
+OUTSIDE_BAND = 1.0  # a ray up to this many cells outside the silhouette must pass near the surface
 NORMAL_TOLERANCE = 0.1  # radians; the loss is quadratic below it and linear above
-GRAZING_WEIGHT = 0.3  # of a normal seen edge-on; one that faces the camera has 1 more
-SURFACE_BAND = 2.0  # cells; the standard deviation of the regularisers' weight around the surface
-FAR_WEIGHT = 0.02  # their weight far from the surface
+GRAZING_WEIGHT = 0.3  # loss weight of a normal seen edge-on; rises by 1 if it faces the camera
+SURFACE_BAND = 2.0  # cells; the standard deviation of the regularizers' weight around the surface
+FAR_WEIGHT = 0.02  # the regularizers' weight far from the surface
 
 
 class _Stage(NamedTuple):
@@ -62,8 +62,9 @@ class _Targets(NamedTuple):
 def fit(
     views: Views, device: torch.device, hull_only: bool, progress: bool
 ) -> tuple[Grid, Cameras]:
-    """The object's signed distances, and the cameras with their fitted shifts. ValueError if no
-    point lies inside all outlines.
+    """Returns the object's signed distance grid, and the cameras with their fitted shifts.
+
+    Raises ValueError if no point lies inside all silhouettes.
     """
     outlines = np.stack([_outline_distances(alpha) for alpha in views.alpha])
     targets = _Targets(
@@ -90,8 +91,10 @@ def fit(
 
 
 def _plan(size: int) -> list[_Stage]:
-    """The stages for views of `size` pixels. Small views contradict each other by a larger part of
-    the object, so they get a coarser grid, more smoothing and less trust in their outlines.
+    """Returns the coarse and fine stages for views of `size` pixels.
+
+    Small views are more inconsistent relative to the object's size, so they get a coarser grid,
+    more smoothing and a lower silhouette weight.
     """
     scale = min(max(size, SMALLEST_SIZE), LARGEST_SIZE) / REFERENCE_SIZE
     trust = min(scale, 1)
@@ -137,8 +140,9 @@ def _bounding_box(outlines: Tensor, cameras: Cameras) -> tuple[Tensor, Tensor]:
 
 
 def _draw_rays(regions: np.ndarray, steps: int, rng: np.random.Generator) -> Tensor:
-    """Random image coordinates (steps, V, RAYS, 2) in regions (V, R, R) bool. They are drawn ahead
-    and on the CPU, so every device gets the same ones and a GPU never waits for them.
+    """Samples random image coordinates (steps, V, RAYS, 2) inside the masks `regions` (V, R, R).
+
+    Sampling in advance on the CPU gives every device the same rays, and never stalls a GPU.
     """
     rays = []
     for region in regions:
@@ -160,8 +164,10 @@ def _optimize(
     rng: np.random.Generator,
     bar: tqdm,
 ) -> tuple[Grid, Cameras]:
-    """One stage of Adam. A normal only affects the cells beside it, so corrections are learned at
-    several resolutions at once: the coarse ones move whole regions of the surface.
+    """Runs one optimization stage with Adam.
+
+    The loss of a normal only affects adjacent cells, so corrections are learned at several
+    resolutions at once. The coarse corrections move whole regions of the surface.
     """
     corrections = []
     for stride in STRIDES:
@@ -179,7 +185,7 @@ def _optimize(
         points = cameras.unproject(coordinates).detach()
         hits = trace(grid, points, cameras.backward, jitter=rng.random())
 
-        # The same coordinates, now with a gradient: only the outlines move the cameras
+        # Projecting again adds a gradient to `coordinates`: only the silhouette loss moves cameras
         to_outline = look_up(targets.outlines, cameras.project(points))[..., 0] / grid.cell
         normals = look_up(targets.normals, coordinates) * hits.found[..., None]
         eikonal, roughness = _regularizers(grid.distances, stage.ridge_power)
@@ -198,7 +204,7 @@ def _optimize(
 
 
 def _corrected(grid: Grid, corrections: list[Tensor], floor: Tensor) -> Grid:
-    """The grid plus its corrections (1, 1, x, y, z), coarse to fine, but at least `floor`."""
+    """Adds the coarse-to-fine `corrections` (1, 1, x, y, z) to the grid, clamped to >= `floor`."""
     total = corrections[0]
     for finer in corrections[1:]:
         total = finer + F.interpolate(total, finer.shape[2:], mode="trilinear", align_corners=True)
@@ -206,8 +212,10 @@ def _corrected(grid: Grid, corrections: list[Tensor], floor: Tensor) -> Grid:
 
 
 def _normal_loss(found: Tensor, target: Tensor, backward: Tensor) -> Tensor:
-    """A robust error of normals (V, P, 3), as views contradict each other. A target's length is its
-    confidence. Those that face their camera count most, and those that face away not at all.
+    """Loss between normals (V, P, 3). It is robust, because the views contradict each other.
+
+    The length of a target normal is its confidence. Targets that face their camera have the
+    largest weight, and those that face away are ignored.
     """
     confidence = target.norm(dim=-1)
     target = F.normalize(target, dim=-1)
@@ -218,9 +226,11 @@ def _normal_loss(found: Tensor, target: Tensor, backward: Tensor) -> Tensor:
 
 
 def _outline_loss(smallest: Tensor, to_outline: Tensor) -> Tensor:
-    """Near the outline, the smallest signed distance along a ray (V, P) equals the distance of its
-    pixel to the outline (V, P), both in cells. Further inside the ray only has to enter the object,
-    and further outside it only has to stay clear of it.
+    """Silhouette loss. Both arguments are (V, P), in cells.
+
+    Near the outline, the smallest signed distance along a ray (`smallest`) should equal its pixel's
+    distance to the outline (`to_outline`). Further inside, the ray only has to enter the object.
+    Further outside, it only has to stay clear of the object.
     """
     excess = smallest - to_outline.clamp(min=-INSIDE_DEPTH)
     excess = torch.where(to_outline < -INSIDE_DEPTH, excess.clamp(min=0), excess)
@@ -229,13 +239,14 @@ def _outline_loss(smallest: Tensor, to_outline: Tensor) -> Tensor:
 
 
 def _regularizers(distances: Tensor, ridge_power: float) -> tuple[Tensor, Tensor]:
-    """How far the slope of distances (X, Y, Z) is from 1, and their squared Laplacian, as means
-    that are weighted towards the surface.
+    """Returns the eikonal and squared-Laplacian losses of `distances` (X, Y, Z).
 
-    A distance field has a ridge in the middle of a thin part, and flattening it would erase the
-    part. So the slope is taken from one-sided differences, which do not cancel there, and the
-    Laplacian is left out where central ones do: on perturbed views of a chair, that raised the
-    volume IoU from 0.72 to 0.85.
+    Both are means with more weight near the surface.
+
+    A distance field has a ridge in the middle of a thin part, and flattening the ridge would erase
+    the part. Central differences cancel on a ridge. So the slope uses one-sided differences, and
+    the Laplacian is ignored where central differences cancel. On perturbed views of a chair, this
+    raised the volume IoU from 0.72 to 0.85.
     """
     inner = distances[1:-1, 1:-1, 1:-1]
     neighbors = (
@@ -243,8 +254,8 @@ def _regularizers(distances: Tensor, ridge_power: float) -> tuple[Tensor, Tensor
         (distances[1:-1, :-2, 1:-1], distances[1:-1, 2:, 1:-1]),
         (distances[1:-1, 1:-1, :-2], distances[1:-1, 1:-1, 2:]),
     )
-    one_sided = torch.full_like(inner, 1e-8)  # the squared slope
-    central = torch.zeros_like(inner)  # the same
+    one_sided = torch.full_like(inner, 1e-8)  # squared slope from one-sided differences
+    central = torch.zeros_like(inner)  # squared slope from central differences
     laplacian = torch.zeros_like(inner)
     for before, after in neighbors:
         behind = inner - before
@@ -253,7 +264,7 @@ def _regularizers(distances: Tensor, ridge_power: float) -> tuple[Tensor, Tensor
         central = central + (behind + ahead).detach().square() / 4
         laplacian = laplacian + ahead - behind
 
-    bands = (inner.detach().abs() / SURFACE_BAND).clamp(max=5)  # keeps exp from slow denormals
+    bands = (inner.detach().abs() / SURFACE_BAND).clamp(max=5)  # avoids slow denormals in exp
     weight = torch.exp(-bands.square() / 2) + FAR_WEIGHT
     weight = weight / weight.sum()
     off_ridge = (central / one_sided.detach()) ** ridge_power

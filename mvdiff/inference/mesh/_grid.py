@@ -42,10 +42,10 @@ class Grid(NamedTuple):
 
 
 class Hits(NamedTuple):
-    """What rays find in a grid."""
+    """The result of tracing rays through a grid."""
 
     found: Tensor  # (...) bool: whether the ray meets the surface
-    first: Tensor  # (..., 3): where it first does; meaningless unless found
+    first: Tensor  # (..., 3): the first intersection; only valid where `found`
     deepest: Tensor  # (..., 3): the point of the ray with the smallest signed distance
 
 
@@ -57,8 +57,10 @@ def empty_grid(low: Tensor, high: Tensor, cell: float) -> Grid:
 
 @torch.no_grad()
 def trace(grid: Grid, points: Tensor, backward: Tensor, jitter: float = 0.0) -> Hits:
-    """Follow horizontal rays from the cameras through points (V, P, 3) and across the whole grid.
-    backward (V, 3): the directions to the cameras. jitter: moves the samples, in steps.
+    """Traces horizontal rays from the cameras through `points` (V, P, 3), across the whole grid.
+
+    backward: (V, 3), the directions to the cameras.
+    jitter: offset of the samples along the ray, in units of the step length.
     """
     width, _, depth = grid.distances.shape
     count = math.ceil(math.hypot(width, depth) / RAY_STEP) + 2

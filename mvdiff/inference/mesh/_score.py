@@ -15,13 +15,15 @@ if TYPE_CHECKING:
 
 SAMPLES = 100_000  # points on each surface
 VOXELS = 128  # along each side of the box around both meshes
-MAX_LEAKS = 0.01  # share of the lines through a mesh that may enter it without leaving; then warn
-MAX_MISMATCH = 0.25  # distance between the two boxes' faces, over the longest side; then warn
+MAX_LEAKS = 0.01  # warn if a larger fraction of the lines through a mesh enter it but never leave
+MAX_MISMATCH = 0.25  # warn if the bounding boxes differ by more than this times the longest side
 
 
 def score(mesh: "Trimesh", truth: "Trimesh") -> dict[str, float]:
-    """Of two meshes in the same axes and unit, without aligning them: "chamfer", the average of the
-    two mean distances between the surfaces, over the truth's longest side; "iou" of the volumes.
+    """Compares two meshes with the same axes and unit, without aligning them.
+
+    "chamfer" is the average of the two mean surface distances, divided by the longest side of the
+    ground truth. "iou" is the volume IoU.
     """
     from trimesh.sample import sample_surface
 
@@ -46,8 +48,11 @@ def score(mesh: "Trimesh", truth: "Trimesh") -> dict[str, float]:
 
 
 def _winding_numbers(mesh: "Trimesh", centers: np.ndarray) -> np.ndarray:
-    """(Z, Y, X + 1): how often a line along x has entered the mesh, less how often it has left, up
-    to each voxel, and last beyond the mesh. Parts may overlap. centers (N, 3): the voxels' x, y, z.
+    """Returns the winding number of each voxel, as (Z, Y, X + 1).
+
+    This is how often a line along x has entered the mesh before the voxel, minus how often it has
+    left. The extra last entry is the count beyond the mesh. Parts of the mesh may overlap.
+    centers: (N, 3), the voxel coordinates along x, y and z.
     """
     from trimesh.intersections import mesh_plane
 

@@ -8,17 +8,18 @@ from scipy.spatial import KDTree
 from ._cameras import Cameras, look_up
 from ._grid import Grid, trace
 
-MIN_PIECE = 0.01  # share of the largest piece's volume below which a piece is dropped
+MIN_PIECE = 0.01  # drop components with less than this fraction of the largest one's volume
 MIN_DISTANCE = 0.01  # cells between a node and the surface, so that no two vertices coincide
 OCCLUSION_TOLERANCE = 2.0  # cells that a visible vertex may lie behind the first hit of its ray
 MIN_COSINE = 0.1  # between a vertex's normal and the direction to a camera that colours it
-BLEND_POWER = 4  # of that cosine in the weight of a view; higher gives sharper colours
+BLEND_POWER = 4  # a view's weight is that cosine to this power; higher gives sharper colours
 CHUNK = 4096  # vertices that are traced at once
 
 
 def clean_up(grid: Grid) -> Grid:
-    """The grid without specks and enclosed cavities, and with a border outside the object, which
-    closes the surface. ValueError if nothing is inside.
+    """Removes floaters, fills enclosed cavities, and pads the grid so that the surface is closed.
+
+    Raises ValueError if no node is inside the object.
     """
     distances = np.pad(grid.distances.cpu().numpy(), 1, constant_values=1)
     labels = np.zeros(distances.shape, int)

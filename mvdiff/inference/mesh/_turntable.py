@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from trimesh import Trimesh
 
 AZIMUTHS = (0, 60, 120, 180, 240, 300)  # degrees to the right of the front view
-ELEVATION = 15  # degrees; from a little above, which none of the six views is
+ELEVATION = 15  # degrees; slightly from above, unlike the six input views
 SIZE = 256  # pixels of each rendering
 SUPERSAMPLING = 2
 LIGHT = np.array([-0.36, 0.48, 0.8])  # unit vector to the light, in the camera's axes
@@ -32,7 +32,7 @@ def draw_turntable(mesh: "Trimesh") -> np.ndarray:
         normals = mesh.face_normals @ rotation.T
         is_front = normals[:, 2] > 0
         light = (normals @ LIGHT).clip(min=0)[:, None]
-        lit = colors * (0.75 + 0.25 * light)  # weakly: the colours have the views' shading in them
+        lit = colors * (0.75 + 0.25 * light)  # weak lighting: the colours already include shading
         shaded = np.full_like(colors, 230) * (0.25 + 0.75 * light)
         colored[f"color, {azimuth} degrees"] = _paint(triangles[is_front], lit[is_front])
         grey[f"shape, {azimuth} degrees"] = _paint(triangles[is_front], shaded[is_front])
@@ -40,8 +40,9 @@ def draw_turntable(mesh: "Trimesh") -> np.ndarray:
 
 
 def _paint(triangles: np.ndarray, colors: np.ndarray) -> np.ndarray:
-    """Triangles (F, 3, 3) in [-1, 1] with colours (F, 3), drawn on white from back to front. That
-    is enough for the small, even triangles of marching cubes.
+    """Draws triangles (F, 3, 3) in [-1, 1] with colours (F, 3) on white, from back to front.
+
+    Sorting by depth is sufficient for the small, uniform triangles of marching cubes.
     """
     side = SIZE * SUPERSAMPLING
     pixels = np.round((triangles[..., :2] * [1, -1] + 1) * side / 2).astype(np.int32)

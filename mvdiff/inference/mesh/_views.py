@@ -16,10 +16,10 @@ IMAGE_WIDTH = 1.35  # scene units that an image covers
 # (V, 3, 3): the columns are each camera's right, up and backward axes, in the front camera's axes
 CAMERAS = normal_rotations("front")
 
-LENGTH_TOLERANCE = 0.05  # a normal at the outline further from length 1 includes background
-MIN_FACING = 0.8  # share of the normals that face their camera; below it, warn
-MIN_OVERLAP = 0.5  # IoU of the mirrored masks of opposite views; below it, warn
-HEIGHT_TOLERANCE = 0.2  # relative difference of the object's height between views; above it, warn
+LENGTH_TOLERANCE = 0.05  # an outline normal with a larger length error is blended with background
+MIN_FACING = 0.8  # warn if a smaller fraction of the normals face their camera
+MIN_OVERLAP = 0.5  # warn if the mirrored masks of opposite views have a lower IoU
+HEIGHT_TOLERANCE = 0.2  # warn if the object's height varies between views by a larger fraction
 ANGLE_TOLERANCE = 2.0  # degrees between a stored camera and the expected one
 
 
@@ -32,8 +32,9 @@ class Views(NamedTuple):
 
 
 def read_views(folder: Path) -> Views:
-    """The views of infer.py, with or without --published, or of a rendered training object.
-    ValueError or OSError names the file and the cause.
+    """Reads the views of infer.py (with or without --published) or of a rendered training object.
+
+    Raises ValueError or OSError with the file's name and the cause.
     """
     folder = storage.open_root(folder)
     if not storage.is_dir(folder):
@@ -72,7 +73,7 @@ def read_views(folder: Path) -> Views:
 
 
 def _find_files(folder: Path, kind: str) -> list[Path]:
-    """The six files of a kind, or none if the folder has none of them."""
+    """Returns the six files of `kind`, or [] if there are none. Raises if only some exist."""
     names = set(storage.list_files(folder))
     found = {}
     for view in VIEWS:
@@ -112,7 +113,7 @@ def _find_alpha(images: dict[str, np.ndarray], files: dict[str, list[Path]]) -> 
     if "mask" in images:
         paths = files["mask"]
         levels = images["mask"][..., 0]
-        alpha = levels / levels.max().clip(min=1e-6)  # masks of 0 and 1, too
+        alpha = levels / levels.max().clip(min=1e-6)  # handles 0/1 masks too
     else:
         kind = min(images, key=lambda kind: images[kind][..., 3].min())
         paths = files[kind]
@@ -128,7 +129,7 @@ def _find_alpha(images: dict[str, np.ndarray], files: dict[str, list[Path]]) -> 
 
 
 def _check_cameras(folder: Path) -> None:
-    """Renderings come with their cameras, which must be the six that the fit assumes."""
+    """Raises ValueError if the folder has camera files that differ from the six assumed cameras."""
     paths = {view: folder / f"000_{view}_RT.txt" for view in VIEWS}
     if not all(storage.is_file(path) for path in paths.values()):
         return
@@ -144,8 +145,10 @@ def _check_cameras(folder: Path) -> None:
 
 
 def _check_outlines(folder: Path, masks: np.ndarray) -> None:
-    """Orthographic cameras on a level ring see the same height, and opposite ones see mirror
-    images. Generated views do so only roughly, so a difference is no proof of other cameras.
+    """Warns if the silhouettes do not fit orthographic cameras on a horizontal ring.
+
+    The object should have the same height in all views, and opposite views should be mirror images.
+    Generated views satisfy this only roughly, so a mismatch does not prove that the cameras differ.
     """
     faults = []
     heights = masks.any(2).sum(1)
@@ -165,8 +168,10 @@ def _check_outlines(folder: Path, masks: np.ndarray) -> None:
 
 
 def _to_front_axes(folder: Path, normals: np.ndarray) -> np.ndarray:
-    """Normals (V, R, R, 3) in the front camera's axes. infer.py stores them so, and renderings in
-    each view's own axes, under the same names. In the right reading, they face their cameras.
+    """Converts normals (V, R, R, 3) to the front camera's axes.
+
+    infer.py stores normals in those axes, but renderings use each view's own axes, under the same
+    file names. This picks the convention in which more normals face their camera.
     """
     readings = {
         "the front camera's axes": normals,
@@ -188,7 +193,7 @@ def _to_front_axes(folder: Path, normals: np.ndarray) -> np.ndarray:
 
 
 def _extend(colors: np.ndarray, clean: np.ndarray, masks: np.ndarray) -> np.ndarray:
-    """Colours (V, R, R, 3) in which every pixel has the value of the nearest clean one."""
+    """Fills every pixel of `colors` (V, R, R, 3) with the value of the nearest pixel in `clean`."""
     extended = []
     for image, good, mask in zip(colors, clean, masks, strict=True):
         source = good if good.any() else mask
