@@ -1,7 +1,7 @@
-"""The wheel: all folders in one package, where they meet no other `common`, `moge` or `lbm`.
+"""Builds the wheel. All folders go in one package, to avoid clashes with `common`, `moge` or `lbm`.
 
-In the repository the folders import `common` by its name, which tells a reader where a function
-comes from, and are started by their path. So the sources are rewritten, and in the wheel
+In the repository, code imports `common` by name, which shows where a function comes from, and
+scripts are run by path. The build therefore rewrites the sources, so that in the wheel
     from common import dist          is    from trainers3d.common import dist
     python lbm/infer.py              is    python -m trainers3d.lbm.infer
     torchrun [...] lbm/train.py      is    torchrun [...] -m trainers3d.lbm.train
@@ -24,7 +24,7 @@ MODULE = re.compile(rf"(?<=python -m )(?=({'|'.join(SHARED)})\b)")
 
 
 def installed(text: str, module: str) -> str:
-    """The text of a source file or config as it is in the wheel. module: its name there."""
+    """Rewrites a source file or config for the wheel. `module` is its module name in the wheel."""
     text = IMPORT.sub(rf"\1{NAME}.", text)
     text = SCRIPT.sub(lambda found: f"{found[1]} -m {NAME}.{found[2].replace('/', '.')}", text)
     text = MODULE.sub(f"{NAME}.", text)
@@ -48,6 +48,6 @@ found = find_namespace_packages(
     exclude=["*.configs", "*.docs", "*.licence_texts", "*.tiny", "*.tiny.*"],
 )
 packages = [f"{NAME}.{name}" for name in found]
-if "editable_wheel" in sys.argv:  # there the files are the repository's, with its imports
+if "editable_wheel" in sys.argv:  # editable installs keep the repository's top-level imports
     packages += SHARED
 setup(packages=packages, package_dir={NAME: "."}, cmdclass={"build_py": Build})

@@ -1,13 +1,13 @@
-"""An estimate of the time that an H100 needs for the kernels that a Probe has seen.
+"""Estimates the run time on an H100 of the kernels that a Probe has recorded.
 
     with imagined(), Probe(launches=True) as probe:
         step()
     print(sum(seconds_by_line(probe).values()), narrow_kernels(probe))
 
-The lower bound of imagined_gpu.py gives each kernel the whole card. The rules here add what is
-known to cost more, each with its source. None was checked on a GPU by this project. Cache hits and
-the grids of cuBLAS and cuDNN are left out, as are costs without a published rate: atomic additions,
-uncoalesced reads, depthwise convolutions.
+The lower bound in imagined_gpu.py assumes that each kernel uses the whole GPU. The rules here add
+known extra costs, each with its source. This project has checked none of them on a GPU. Not
+modelled: cache hits, the grids of cuBLAS and cuDNN, and costs without a published throughput
+(atomic additions, uncoalesced reads, depthwise convolutions).
 """
 
 from collections import Counter
@@ -25,19 +25,19 @@ _LARGE = 64e6  # bytes: a kernel that moves more should use all multiprocessors
 
 # Bytes/s of one block: a multiprocessor's share of the L2 cache's bandwidth (PMC10448217, table 3)
 _ONE_BLOCK = 62e9
-# Seconds for each element of a thread in _NORM_LOOPS. Fitted to timings of batch_norm_stats on an
-# H20 (FlagGems #5613), and assumed for the other loops
+# Seconds per element that a thread of a _NORM_LOOPS kernel loads. Fitted to timings of
+# batch_norm_stats on an H20 (FlagGems #5613), and assumed to hold for the other kernels
 _ONE_LOAD = 0.53e-6
-# Elements/s of a kernel that computes an address for each: a broadcast addition (TileOPs #537)
+# Elements/s of a kernel that computes each element's address, from a broadcast add (TileOPs #537)
 _UNVECTORIZED = 0.38e12
-# The same for upsampling and replication padding, roughly (FlagGems #5167, #5172)
+# Approximate elements/s of upsampling and replication padding (FlagGems #5167, #5172)
 _RESAMPLING = _UNVECTORIZED / 2
-# Flop/s of attention. FlashAttention-2 reaches 35 % of the peak (arXiv 2407.08608). Derived from it
-# for float32: three TF32 products for one (CUTLASS's OpMultiplyAddFastF32), each at half the rate
+# Flop/s of attention. FlashAttention-2 reaches 35 % of the peak (arXiv 2407.08608). In float32, a
+# product takes three TF32 products (CUTLASS's OpMultiplyAddFastF32), each at half that throughput
 _HALF_ATTENTION = 335e12
 _FLOAT32_ATTENTION = _HALF_ATTENTION / 6
 
-# {kernel with one block for a channel or group: (its passes, the tensors that they read or write)}
+# Kernels that launch one block per channel or group: {name: (passes, tensors read or written)}
 _NORM_LOOPS = {
     "RowwiseMomentsCUDAKernel": (1, 1),
     "ComputeInternalGradientsCUDAKernel": (1, 2),
@@ -45,7 +45,7 @@ _NORM_LOOPS = {
     "batch_norm_backward_kernel": (2, 5),
     "batch_norm_backward_reduce_kernel": (1, 2),
 }
-# {operator: tensors that it reads twice, first for their statistics}
+# {operator: number of tensors that it reads twice, the first time to compute statistics}
 _READ_TWICE = {"native_batch_norm": 1, "cudnn_batch_norm": 1, "native_group_norm": 1}
 _READ_TWICE |= {f"{name}_backward": 2 for name in (*_READ_TWICE, "native_layer_norm")}
 _UNVECTORIZED_KERNELS = {
@@ -59,7 +59,7 @@ _UNVECTORIZED_KERNELS = {
 
 
 def seconds_by_line(probe: Probe) -> Counter:
-    """{line of the project: estimated seconds of its kernels}"""
+    """Returns {source line: estimated seconds of the kernels that it launches}."""
     lines: Counter = Counter()
     for call, line in probe.calls:
         lines.update({line: seconds(call)})
@@ -67,8 +67,9 @@ def seconds_by_line(probe: Probe) -> Counter:
 
 
 def narrow_kernels(probe: Probe) -> Counter:
-    """{description: count} of the kernels that move more than 64 MB on fewer blocks than the card
-    has multiprocessors.
+    """Returns {description: count} of the kernels that underuse the GPU.
+
+    These move more than 64 MB with fewer blocks than the GPU has multiprocessors.
     """
     found: Counter = Counter()
     for call, line in probe.calls:
@@ -103,7 +104,7 @@ def _moved(call: Call) -> int:
     name, inputs = call.name, call.inputs
     if name in ("copy_", "fill_", "zero_") or name.endswith("_like") or name.startswith("new_"):
         inputs = inputs[1:]  # not read
-    if name.endswith("_") and _scatters(call):  # touches only some of its first tensor
+    if name.endswith("_") and _scatters(call):  # touches only part of its first input
         return sum(it.size for it in inputs[1:]) + 2 * inputs[-1].size
     again = _READ_TWICE.get(name, 0) * _largest(call).size
     return bytes_moved(name, [it.size for it in inputs + call.outputs]) + again
@@ -114,8 +115,10 @@ def _scatters(call: Call) -> bool:
 
 
 def _narrow_launches(call: Call) -> Iterator[tuple[Launch, float]]:
-    """The launches that leave multiprocessors idle, and the bytes that each moves. But for the
-    norms' loops, an operator's launches are taken to share its bytes by their numbers of blocks.
+    """Yields (launch, bytes moved) for each launch with fewer blocks than multiprocessors.
+
+    Except for _NORM_LOOPS kernels, an operator's bytes are divided among its launches in proportion
+    to their block counts.
     """
     blocks = sum(launch.blocks for launch in call.launches)
     for launch in call.launches:
@@ -128,9 +131,10 @@ def _narrow_launches(call: Call) -> Iterator[tuple[Launch, float]]:
 
 
 def _with_cudnn(call: Call) -> tuple[float, float]:
-    """(flops, further bytes). Tensor cores convolve channels-last, with channels in multiples of 8,
-    or 4 in TF32, and cuDNN converts other tensors (NVIDIA's guide to convolutional layers). That
-    takes at least one pass over each.
+    """Returns (flops, extra bytes moved), including cuDNN's padding and layout conversions.
+
+    Tensor cores need channels-last tensors with a multiple of 8 channels (4 in TF32). cuDNN
+    converts other tensors (NVIDIA's guide to convolutional layers), in at least one pass over each.
     """
     if call.cudnn is None or call.precision == "single":
         return call.flops, 0
@@ -158,7 +162,7 @@ def _copied_by_norm(call: Call) -> int:
 
 
 def _at_published_rate(call: Call) -> float:
-    """Seconds of the kinds of kernel that are known to stay below the card's peak; 0 for others."""
+    """Returns the seconds for kernel types known to run below the GPU's peak, or 0 for others."""
     if "attention" in call.name:
         return call.flops / (_HALF_ATTENTION if call.precision == "half" else _FLOAT32_ATTENTION)
     if call.name.startswith(("upsample", "_upsample", "replication_pad")):

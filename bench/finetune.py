@@ -31,19 +31,19 @@ SCENES = {  # options of the generated scenes
     "pi3": "--scenes 10 --val_scenes 4 --size 120x160",
     "mvdiff": "--scenes 40 --size 64x64 --chairs",
 }
-OWN = {  # options that name the folder of the own data
+OWN = {  # train.py options that point to the fine-tuning data
     "lbm": "data.root={0}/kubric val.root={0}/tapvid_davis.pkl",
     "stereo": "data.datasets.0.path={0}/train",
     "moge": "data.datasets.0.path={0}",
     "pi3": "data.folder.root={0}",
     "mvdiff": "data.root={0} val.objects=8",
 }
-GENERATED = OWN | {  # and of generated data, where they differ
+GENERATED = OWN | {  # overrides for generated data
     "lbm": "data.root={0}/movi_f val.root={0}/tapvid_davis.pkl",
     "pi3": "data.weights.folder=0 data.weights.tartanair=1 data.tartanair.root={0}"
     " data.tartanair.test_root={0}/val val.samples.folder=0 val.samples.tartanair=12",
 }
-STEREO_GROUPS = (  # of the encoder, and of all else, whose rate is that of own.yaml
+STEREO_GROUPS = (  # parameter groups: the encoder, and the rest at own.yaml's learning rate
     'optimizer.params=[{{"params":{{"include":["feature.*"]}},"lr":{}}},'
     '{{"params":{{"include":["*"],"exclude":["feature.*"]}},"lr":2e-4}}]'
 )
@@ -98,7 +98,7 @@ def main() -> None:
 
 
 def make_own(system: str, folder: Path) -> None:
-    """Generated scenes as photographs at night: dim, nearly grey and noisy."""
+    """Generates scenes and makes them look like night photographs: dim, nearly grey and noisy."""
     if (folder / "done").exists():
         return
     generate([system, str(folder), "--seed", "5", *SCENES[system].split()])
@@ -114,7 +114,7 @@ def make_own(system: str, folder: Path) -> None:
 
 
 def train(system: str, out: Path, recipe: str, seed: int, options: list[str]) -> dict:
-    """The content of the run's progress.json."""
+    """Trains one run, unless it has already finished, and returns its progress.json."""
     folder = out / f"{recipe.replace(' ', '_')}_{seed}"
     result = folder / "progress.json"
     if not result.exists() or "verdict" not in json.loads(result.read_text(encoding="utf-8")):
@@ -129,15 +129,17 @@ def train(system: str, out: Path, recipe: str, seed: int, options: list[str]) ->
 
 
 def summary(runs: list[dict]) -> list[str]:
-    """The first score of the own samples and of the reference: before the training, and the change
-    in per cent with the last and the best weights; means over the runs with their spread.
+    """Returns table cells for the first metric, on the fine-tuning data and on the reference data.
+
+    For each: the value before training, and the change in per cent with the last and with the best
+    weights. Cells are means over `runs`; changes also show the standard deviation.
     """
     cells = []
     for which in ("own", "reference"):
         rows = []
         for run in runs:
             scores = {step: next(iter(row[which].values())) for step, row in run["scores"].items()}
-            last = [step for step in scores if step.isdigit()][-1]  # without blends
+            last = [step for step in scores if step.isdigit()][-1]  # skip blended weights
             rows.append([scores["0"], scores[last], scores[str(run["best"])]])
         before, *later = np.transpose(rows)
         cells.append(f"{before.mean():.4g}")

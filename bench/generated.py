@@ -26,7 +26,7 @@ from bench.imagined_gpu import replace
 
 @dataclass
 class Code:
-    """What was generated: numbers of forward and backward graphs, and the Triton kernels."""
+    """Inductor's output: the numbers of forward and backward graphs, and the Triton kernels."""
 
     graphs: int = 0
     backward_graphs: int = 0
@@ -35,8 +35,8 @@ class Code:
 
 @contextlib.contextmanager
 def generating() -> Iterator[Code]:
-    """Inside the block, whatever is compiled goes through Inductor, and no kernel is loaded."""
-    import triton  # these take seconds to import, and an eager count needs none of them
+    """Context in which torch.compile generates code with Inductor but loads no kernels."""
+    import triton  # imported lazily: these take seconds, and eager mode does not need them
     from torch._functorch import config as autograd_config
     from torch._inductor import compile_fx, config
     from torch._inductor.runtime import triton_helpers
@@ -57,7 +57,7 @@ def generating() -> Iterator[Code]:
         with unset_fake_temporarily():
             return compile_fx.compile_fx(graph, inputs, inner_compile=lower)  # type: ignore
 
-    # All that Inductor asks Triton about the card
+    # Stub Triton driver that answers Inductor's queries about the GPU
     driver = SimpleNamespace(
         get_current_target=lambda: GPUTarget("cuda", 90, 32),
         get_current_device=lambda: 0,
@@ -71,7 +71,7 @@ def generating() -> Iterator[Code]:
         (triton_helpers, "set_driver_to_gpu", nothing),
         (CachingAutotuner, "precompile", lambda self, *args, **options: code.kernels.append(self)),
         (CachingAutotuner, "run", _launch),
-        # The generated functions take these shortcuts around the dispatcher
+        # The generated code calls these helpers, which bypass the dispatcher
         (guards, "_empty_strided_cuda", _allocator("cuda")),
         (guards, "_empty_strided_cpu", _allocator("cpu")),
         (guards, "_reinterpret_tensor", _reinterpret),
@@ -82,8 +82,8 @@ def generating() -> Iterator[Code]:
         (torch._C, "_cuda_getCurrentRawStream", lambda device: 0),
     ]
     settings = {
-        "shape_padding": False,  # it times matrix products on the card
-        "joint_graph_constant_folding": False,  # it runs kernels and reads their results
+        "shape_padding": False,  # would benchmark matrix products on the GPU
+        "joint_graph_constant_folding": False,  # would run kernels and read their results
         "compile_threads": 1,
         "fx_graph_cache": False,
         "use_static_cuda_launcher": False,
@@ -92,7 +92,7 @@ def generating() -> Iterator[Code]:
     with (
         replace(replaced),
         config.patch(settings),
-        # Cutting graphs at DDP's buckets fails on fake inputs. A cut loses few fusions
+        # Splitting graphs at DDP's buckets fails on fake inputs, and would prevent only few fusions
         torch._dynamo.config.patch(optimize_ddp=False),
         autograd_config.patch(enable_autograd_cache=False),
         torch.compiler.set_stance("default", force_backend=backend),
@@ -101,7 +101,7 @@ def generating() -> Iterator[Code]:
 
 
 def build(code: Code) -> int:
-    """Compile each kernel to a cubin for sm_90, inside `generating`. Returns their number."""
+    """Compiles each kernel to an sm_90 cubin and returns the count. Call inside `generating`."""
     for kernel in code.kernels:
         with unset_fake_temporarily():
             built = kernel._precompile_config(kernel.configs[0]).kernel.asm
@@ -112,7 +112,7 @@ def build(code: Code) -> int:
 
 @torch.library.custom_op("bench::triton_kernel", mutates_args=())
 def _triton_kernel(buffers: list[Tensor]) -> None:
-    """Stands for a kernel that reads or writes these buffers once."""
+    """Placeholder for a kernel that reads or writes each of `buffers` once."""
 
 
 _triton_kernel.register_fake(lambda buffers: None)

@@ -34,11 +34,11 @@ import torch
 
 ROOT = Path(__file__).resolve().parents[1]
 _PAUSE = 0.02  # seconds
-_FEW = 4  # items of the short command
+_FEW = 4  # inputs in the short run that measures start-up time
 
 
 class _Command(NamedTuple):
-    words: str  # after `python`, with {} for the folder of the inputs
+    words: str  # the command line after `python`; {} stands for the input folder
     count: int  # items
     unit: str
 
@@ -55,7 +55,10 @@ _COMMANDS = {
 
 
 def _frames(count: int, size: tuple[int, int], shift: int = 0) -> Iterator[np.ndarray]:
-    """A pan over a photograph, in BGR. size: (width, height). shift: pixels, for a right view."""
+    """Yields `count` BGR frames that pan over a photograph.
+
+    size: (width, height). shift: horizontal offset in pixels, for the right view of a stereo pair.
+    """
     width, height = size
     photo = cv2.imread(str(ROOT / "demo" / "room.jpg"))
     assert photo is not None
@@ -66,7 +69,7 @@ def _frames(count: int, size: tuple[int, int], shift: int = 0) -> Iterator[np.nd
 
 
 def _write_inputs(folder: Path, command: _Command, count: int, size: tuple[int, int]) -> None:
-    """An H.264 video as a camera encodes it, or folders of JPEG pairs with their calibration."""
+    """Writes a camera-like H.264 video, or folders of JPEG stereo pairs with their calibration."""
     folder.mkdir()
     if command.unit == "frames":
         import av
@@ -87,7 +90,7 @@ def _write_inputs(folder: Path, command: _Command, count: int, size: tuple[int, 
 
 
 def _stored_network(system: str, size: tuple[int, int]) -> Any:
-    """A patch that replaces a system's network."""
+    """Returns a mock patch that replaces the network of `system` with precomputed outputs."""
     width, height = size
     y, x = np.mgrid[:height, :width].astype(np.float32)
     depth = 3 + np.sin(x / 200) * np.cos(y / 150) + (x // 400 % 2) * np.float32(0.5)
@@ -119,7 +122,10 @@ def _stored_network(system: str, size: tuple[int, int]) -> Any:
 
 
 def _measure(name: str, count: int, size: tuple[int, int]) -> float | None:
-    """Seconds for an item, by the code on `sys.path`; None if that lacks an option."""
+    """Returns the seconds per input for the checkout on `sys.path`.
+
+    Returns None if the script exits early, as it does on an option that this version lacks.
+    """
     command = _COMMANDS[name]
     system = name.partition("-")[0]
     main = importlib.import_module(f"{system}.infer").main

@@ -33,8 +33,8 @@ from torch import nn
 
 from bench import imagined_gpu
 
-# What is held on the GPU, the network in it, and a function that runs it. The folders are imported
-# by name, as they may be those of another checkout.
+# (all modules on the GPU, the main network, a function that runs inference). The systems are loaded
+# with import_module, because they may come from another checkout.
 _Parts = tuple[nn.Module, nn.Module, Callable[[], object]]
 
 
@@ -60,7 +60,7 @@ def _moge(dtype: torch.dtype) -> _Parts:
     model = import_module("moge.weights").build(recipe["model"])
 
     def run() -> None:
-        one = torch.ones(1, device="cuda")  # the search for the focal length would need values
+        one = torch.ones(1, device="cuda")  # the focal length search cannot run on fake tensors
         with mock.patch("moge.model.recover_focal_shift", return_value=(one, one)):
             model.infer(torch.zeros(3, 480, 640, dtype=torch.uint8), dtype=dtype)
 
@@ -76,7 +76,8 @@ def _pi3(dtype: torch.dtype) -> _Parts:
 def _mvdiff(dtype: torch.dtype) -> _Parts:
     mvdiff = import_module("mvdiff.model")
     unet = mvdiff.UNet()
-    diffusion = mvdiff.Diffusion(prediction_type="v_prediction")  # epsilon's check needs values
+    # With epsilon prediction, a check reads tensor values, which fake tensors do not have
+    diffusion = mvdiff.Diffusion(prediction_type="v_prediction")
     frozen = mvdiff.Frozen(mvdiff.AutoencoderKL(), mvdiff.CLIPVision(), diffusion)
     generate = mvdiff.sampler(unet, frozen.cast(dtype), steps=2, guidance=3.0, dtype=dtype)
     batch = {
@@ -88,7 +89,7 @@ def _mvdiff(dtype: torch.dtype) -> _Parts:
     return nn.ModuleList([unet, frozen]), unet, partial(generate, batch)
 
 
-# {system: (its parts, its input)}
+# {system: (function that builds its _Parts, description of the input)}
 _SYSTEMS = {
     "lbm": (_lbm, "256 points, 4 frames of 512x384"),
     "stereo": (_stereo, "a pair of 640x480, 4 iterations"),
@@ -99,7 +100,7 @@ _SYSTEMS = {
 
 
 def _count(held: nn.Module, run: Callable[[], object]) -> str:
-    """A cell of the table."""
+    """Calls `run` and returns its peak memory and number of kernel launches as a table cell."""
     imagined_gpu.to_gpu(held).eval()
     probe = imagined_gpu.Probe()
     probe.hold([*held.parameters(), *held.buffers()])

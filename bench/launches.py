@@ -1,8 +1,8 @@
-"""Which kernels an operator launches on the imagined GPU, and on which grids.
+"""Records which kernels an operator launches on the simulated GPU, and their grid sizes.
 
-Fake tensors launch nothing. So an operator runs once more for each set of shapes and strides, on
-device memory that nobody touches: PyTorch's own CUDA host code checks its arguments and chooses its
-kernels, and imagined/runtime.c notes each launch. The kernels of cuBLAS and cuDNN stay unknown.
+Fake tensors launch no kernels, so each operator is rerun once per set of shapes and strides, on
+device memory that is never accessed. PyTorch's CUDA host code then checks the arguments and selects
+the kernels, and imagined/runtime.c records each launch. cuBLAS and cuDNN kernels are not recorded.
 """
 
 import ctypes
@@ -21,7 +21,7 @@ from torch.utils._pytree import tree_flatten, tree_leaves, tree_unflatten
 
 aten = torch.ops.aten
 
-# What CUDA allows a launch on an H100
+# CUDA's launch limits on an H100
 _GRID = (2**31 - 1, 65535, 65535)
 _THREADS = 1024
 _SHARED_BYTES = 227 * 1024
@@ -31,7 +31,7 @@ _IN_LIBRARIES = re.compile(r"(add|badd)?(b?mm|mv)|dot|.*cudnn.*|_?linalg_(?!vect
 
 
 class Operand(NamedTuple):
-    """A tensor without its content. offset: in elements, from an aligned address."""
+    """A tensor's metadata, without its data. `offset` is in elements from an aligned address."""
 
     shape: tuple[int, ...]
     strides: tuple[int, ...]
@@ -45,19 +45,19 @@ class Operand(NamedTuple):
 
     @property
     def span(self) -> int:
-        """Elements of memory from its first one to its last."""
+        """Number of elements in memory from the tensor's first element to its last."""
         pairs = zip(self.shape, self.strides, strict=True)
         return 1 + sum(max(side - 1, 0) * step for side, step in pairs)
 
     @property
     def size(self) -> int:
-        """In bytes; what is expanded counts once."""
+        """Size in bytes. Expanded (stride 0) dimensions count once."""
         pairs = zip(self.shape, self.strides, strict=True)
         return math.prod(side for side, step in pairs if step or not side) * self.dtype.itemsize
 
 
 class Launch(NamedTuple):
-    """kernel: its name, without template arguments. threads: of each block."""
+    """A kernel launch. `kernel` is its name without template arguments, `threads` is per block."""
 
     kernel: str
     blocks: int
@@ -66,8 +66,10 @@ class Launch(NamedTuple):
 
 
 class Call(NamedTuple):
-    """An operator with its tensors on the GPU. precision: half, tf32 or single. cudnn: for one of
-    cuDNN's convolutions without groups, the layout of its tensors.
+    """One operator call and its GPU tensors.
+
+    precision: "half", "tf32" or "single".
+    cudnn: the tensors' memory format if the call is an ungrouped cuDNN convolution, otherwise None.
     """
 
     name: str
@@ -83,7 +85,7 @@ class Call(NamedTuple):
 
 
 class _Noted(ctypes.Structure):
-    """`Launch` in runtime.c."""
+    """Mirrors the `Launch` struct in runtime.c."""
 
     _fields_ = [
         ("kernel", ctypes.c_void_p),
@@ -105,7 +107,7 @@ def _runtime() -> ctypes.CDLL:
 
 @contextmanager
 def _noting() -> Iterator[None]:
-    """Inside, tensors are not fake, and launches are noted."""
+    """Context that disables fake tensors and records kernel launches."""
     ctypes.c_int.in_dll(_runtime(), "imagined_launched").value = 0
     switch = ctypes.c_int.in_dll(_runtime(), "imagined_noting")
     switch.value = 1
@@ -117,7 +119,7 @@ def _noting() -> Iterator[None]:
 
 
 def _take_launches(operator: OpOverload) -> tuple[Launch, ...]:
-    """The launches since the last call. RuntimeError for one that exceeds a limit of CUDA."""
+    """Returns the launches since the last call. Raises RuntimeError if one exceeds a CUDA limit."""
     count = ctypes.c_int.in_dll(_runtime(), "imagined_launched")
     noted = (_Noted * count.value).in_dll(_runtime(), "imagined_launches")
     count.value = 0
@@ -148,9 +150,10 @@ def _name_of(kernel: int) -> tuple[str, bool]:
 def calls_of(
     operator: OpOverload, args: tuple, kwargs: dict, out: Any, flops: int, precision: str
 ) -> list[Call]:
-    """What the GPU does for an operator that gave `out`: one call, or several for a convolution.
-    RuntimeError for what a GPU would refuse. `out` gets the strides of a GPU's result, from which
-    those of fake tensors can differ, as in the backward passes of norms.
+    """Returns the GPU calls for an operator with result `out`: one, or several for convolutions.
+
+    Raises RuntimeError if the operator would fail on a real GPU. Also changes the strides of `out`
+    in place to match a real GPU's result: fake tensors can differ, e.g. in the backward of norms.
     """
     leaves, structure = tree_flatten((args, kwargs))
     leaves = tuple(_operand(it) if isinstance(it, Tensor) else it for it in leaves)
@@ -162,7 +165,8 @@ def calls_of(
         return _convolve(call, operator, structure, *leaves)
     real = _run_again(operator, structure, *leaves)
     results = [it for it in tree_leaves(out) if isinstance(it, Tensor) and it.is_cuda]
-    for fake, result in zip(results, real.outputs, strict=False):  # either may lack optional ones
+    # Either list may lack optional outputs
+    for fake, result in zip(results, real.outputs, strict=False):
         is_dense = fake.shape == result.shape and result.span == result.elements
         if is_dense and fake.stride() != result.strides and not operator._schema.is_mutable:
             fake.as_strided_(result.shape, result.strides)
@@ -175,14 +179,14 @@ def _operand(tensor: Tensor) -> Operand:
 
 
 def _operands(values: Any) -> tuple[Operand, ...]:
-    """Those of the values that are tensors on the GPU."""
+    """Returns an Operand for each GPU tensor in the nested `values`."""
     leaves = tree_leaves(values, is_leaf=lambda it: isinstance(it, Operand))
     found = [_operand(it) if isinstance(it, Tensor) else it for it in leaves]
     return tuple(it for it in found if isinstance(it, Operand) and it.device == "cuda")
 
 
 def _allocate(operand: Operand) -> Tensor:
-    if operand.device != "cuda":  # a single number
+    if operand.device != "cuda":  # a CPU scalar
         return torch.ones((), dtype=operand.dtype)
     memory = torch.empty(operand.offset + operand.span, dtype=operand.dtype, device="cuda")
     return memory.as_strided(operand.shape, operand.strides, operand.offset)
@@ -208,8 +212,10 @@ def _run(operator: OpOverload, *args: Any, **kwargs: Any) -> Call:
 @cache
 @_noting()
 def _convolve(call: Call, operator: OpOverload, structure: Any, *leaves: Any) -> list[Call]:
-    """PyTorch has its own depthwise kernels. Around cuDNN's it makes all tensors dense in one
-    layout, and adds the bias, or sums its gradient, in a kernel of its own (Convolution.cpp).
+    """Returns the calls that PyTorch makes for a convolution or its backward (see Convolution.cpp).
+
+    Depthwise convolutions use PyTorch's own kernels. For cuDNN, PyTorch first makes all tensors
+    contiguous in one memory format. A separate kernel adds the bias, or sums its gradient.
     """
     args, _ = _arguments(structure, leaves)
     is_backward = call.name == "convolution_backward"

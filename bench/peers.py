@@ -61,8 +61,10 @@ TOLERANCE = 1e-3  # largest difference of the outputs, relative to their largest
 
 
 class Side(NamedTuple):
-    """A network; run(), a forward pass on the inputs that both sides share; and loss(), a forward
-    pass with the losses of its training. Without one, the mean square of the output is minimised.
+    """One of the two implementations being compared.
+
+    run: a forward pass on the inputs that both implementations share.
+    loss: a forward pass with the training losses. If None, the output's mean square is the loss.
     """
 
     network: nn.Module
@@ -90,7 +92,7 @@ def dinov2(device: torch.device) -> tuple[Side, Side]:
 
 
 def deform(device: torch.device) -> tuple[Side, Side]:
-    """2304 queries, the candidates of 256 points, in the pyramid of a frame of 256x192."""
+    """2304 queries (the candidates of 256 points) attending to the pyramid of a 256x192 frame."""
     from transformers import DeformableDetrConfig
     from transformers.models.deformable_detr import modeling_deformable_detr as peer
 
@@ -112,7 +114,7 @@ def deform(device: torch.device) -> tuple[Side, Side]:
 
 
 def unet(device: torch.device) -> tuple[Side, Side]:
-    """The published network, on a CPU in 0.3 of its width, on six latents of 32x32."""
+    """The published UNet on six 32x32 latents. On a CPU its width is scaled by 0.3."""
     from diffusers.models.unets.unet_2d_condition import UNet2DConditionModel
 
     widths = (320, 640, 1280, 1280) if device.type == "cuda" else (96, 192, 384, 384)
@@ -138,7 +140,7 @@ def unet(device: torch.device) -> tuple[Side, Side]:
 
 
 def vae(device: torch.device) -> tuple[Side, Side]:
-    """Stable Diffusion's, encoding two images of 256x256."""
+    """Stable Diffusion's autoencoder, encoding two 256x256 images."""
     from diffusers.models.autoencoders.autoencoder_kl import AutoencoderKL as Peer
 
     ours = AutoencoderKL(scaling_factor=1.0).to(device)
@@ -155,7 +157,7 @@ def stereo(device: torch.device) -> tuple[Side, Side]:
     """The published network with 8 iterations, on a pair of 192x128 pixels."""
     import timm
 
-    # Its __init__.py needs a package that is not declared, and is not needed for the network.
+    # Skip the package's __init__.py, whose undeclared dependency the network does not need
     package = types.ModuleType("foundation_stereo")
     spec = find_spec("foundation_stereo")
     assert spec is not None and spec.submodule_search_locations is not None
@@ -166,7 +168,7 @@ def stereo(device: torch.device) -> tuple[Side, Side]:
     arguments = {"hidden_dims": [128, 128, 128], "n_gru_layers": 3, "n_downsample": 2}
     arguments |= {"corr_levels": 2, "corr_radius": 4, "max_disp": 192, "mixed_precision": False}
     ours = FoundationStereo(max_disp=192).to(device)
-    encoder = ours.get_submodule(ENCODER)  # frozen, and one for both
+    encoder = ours.get_submodule(ENCODER)  # frozen, and shared by both networks
     make_edgenext = timm.create_model
     with (
         mock.patch("torch.hub.load", lambda *args, **options: encoder),
@@ -197,7 +199,7 @@ def moge(device: torch.device, with_losses: bool = True) -> tuple[Side, Side]:
     """The published ViT-S at 1200 tokens, with the losses of v2.json for synthetic data, on a
     photograph of 640x480 pixels and its depth.
     """
-    # dlr-moge is the official code, whose package has the name of our folder
+    # dlr-moge is the official code. Its package is also called `moge`, so import it under an alias
     package = types.ModuleType("official_moge")
     try:
         package.__path__ = [str(metadata.distribution("dlr-moge").locate_file("moge"))]
@@ -250,7 +252,7 @@ def moge(device: torch.device, with_losses: bool = True) -> tuple[Side, Side]:
 
 
 def shelf(device: torch.device) -> tuple[Tensor, dict]:
-    """An image (1, 3, 480, 640) of the demo, and the batch that moge's losses take."""
+    """Returns a demo image (1, 3, 480, 640) and its ground-truth batch for moge's losses."""
 
     def read(name: str) -> Tensor:
         picture = Image.open(ROOT / "demo" / "shelf" / name)
@@ -268,7 +270,7 @@ def shelf(device: torch.device) -> tuple[Tensor, dict]:
     return image, batch | {"depth_mask_fin": known, "depth_mask_inf": torch.zeros_like(known)}
 
 
-PAIRS = {  # and the package that the peer is in
+PAIRS = {  # {name: (function that builds both implementations, package that must be installed)}
     "dinov2": (dinov2, "transformers"),
     "deform": (deform, "transformers"),
     "unet": (unet, "diffusers"),
@@ -283,7 +285,11 @@ PAIRS = {  # and the package that the peer is in
 
 
 def compare(ours: Side, theirs: Side, device: torch.device, rounds: int) -> dict[str, list[float]]:
-    """{figure: [median, lowest, highest]}: seconds of ours, and theirs / ours of what both take."""
+    """Checks that the outputs match, then measures time and memory.
+
+    Returns {name: values}: our seconds and the ratios theirs / ours as [median, min, max], and
+    single values for the memory and the output difference.
+    """
     ours.network.eval()
     theirs.network.eval()
     with torch.no_grad():
@@ -319,7 +325,7 @@ def make_step(side: Side, fused: bool | None = None) -> Callable[[], None]:
 def race(
     name: str, ours: Callable, theirs: Callable, device: torch.device, rounds: int
 ) -> dict[str, list[float]]:
-    """Time both by turns, after a round that does not count."""
+    """Times `ours` and `theirs` alternately, after one warm-up round."""
     turns = progress_bar(range(rounds + 1), name, unit="round", leave=False)
     times = [(seconds(ours, device), seconds(theirs, device)) for _ in turns][1:]
     middle = lambda values: [statistics.median(values), min(values), max(values)]
@@ -328,7 +334,7 @@ def race(
 
 
 def seconds(run: Callable, device: torch.device) -> float:
-    """Time of a call: of the GPU, or of one CPU thread, whatever else the machine does."""
+    """Times `run()`: wall time on a GPU; on a CPU, process time, which excludes other processes."""
     on_gpu = device.type == "cuda"
     clock = time.perf_counter if on_gpu else time.process_time
     if on_gpu:
@@ -341,7 +347,7 @@ def seconds(run: Callable, device: torch.device) -> float:
 
 
 def step_memory(step: Callable, device: torch.device) -> float:
-    """Bytes that a step takes at its peak, in addition to what was there before."""
+    """Returns the peak bytes that `step` allocates on top of the memory already in use."""
     if device.type == "cpu":
         with Probe(device="cpu") as probe:
             step()

@@ -1,4 +1,4 @@
-"""What trimesh overlooks in glTF files: skins, and where on a texture a surface lies."""
+"""The glTF features that trimesh ignores: skinning, and UV sets and transforms of textures."""
 
 import io
 import json
@@ -9,9 +9,11 @@ import numpy as np
 
 
 def prepare(path: Path) -> tuple[io.BytesIO, list[dict]]:
-    """A file for trimesh, and its materials, which get their numbers for names. Light of black
-    things becomes their colour, the places on their picture the first ones of the vertices, and
-    skins further attributes of them.
+    """Rewrites a glTF file for trimesh. Returns the in-memory file and its materials.
+
+    Materials and nodes are renamed to their indices. A black, emissive material gets its emission
+    as base colour. The UV set of the base colour texture becomes TEXCOORD_0. Skinning data is
+    stored as extra vertex attributes.
     """
     content = path.read_bytes()
     start, end = 0, len(content)
@@ -52,22 +54,22 @@ def prepare(path: Path) -> tuple[io.BytesIO, list[dict]]:
 
 
 def place_of(material: dict) -> dict:
-    """How a material's picture lies: texCoord, and perhaps offset, rotation and scale."""
+    """Returns the base colour texture's UV set (texCoord) and any offset, rotation and scale."""
     picture = material["pbrMetallicRoughness"].get("baseColorTexture", {})
     moved = picture.get("extensions", {}).get("KHR_texture_transform", {})
     return {"texCoord": picture.get("texCoord", 0)} | moved
 
 
 def move(uv: np.ndarray, place: dict) -> np.ndarray:
-    """Places on a picture (..., 2), v = 0 at the bottom, moved by what `place_of` returns."""
+    """Applies the transform from `place_of` to UV coordinates (..., 2) with v = 0 at the bottom."""
     cos, sin = np.cos(place.get("rotation", 0)), np.sin(place.get("rotation", 0))
-    uv = uv * [1, -1] + [0, 1]  # glTF counts from the top
+    uv = uv * [1, -1] + [0, 1]  # glTF has v = 0 at the top
     uv = uv * place.get("scale", 1) @ [[cos, -sin], [sin, cos]] + place.get("offset", 0)
     return uv * [1, -1] + [0, 1]
 
 
 def pose_of(part: Any, graph: Any) -> np.ndarray:
-    """(V, 4, 4): where the skin of a part puts its vertices; the node itself does not count."""
+    """Returns each vertex's skinning matrix (V, 4, 4). The node's own transform is ignored."""
     joints = np.stack([graph[str(joint)][0] for joint in part.metadata["joints"]])
     arrays = part.vertex_attributes
     if "_INVERSE" in arrays:

@@ -15,7 +15,7 @@ from synth import gltf
 from synth.polygons import complete_normals, triangulate
 
 GREY = (0.7, 0.7, 0.7)  # where a file gives no colour
-# What stands between map_Kd and the name of the picture
+# Matches one MTL texture option, such as "-s 1 1 1", between map_Kd and the file name
 OPTION = re.compile(
     r"-(type|imfchan)\s+\S+\s+|-(\w+)((?:\s+(?:on|off|[-+]?[\d.]+(?:e[-+]?\d+)?)(?=\s))+)\s+"
 )
@@ -23,31 +23,31 @@ OPTION = re.compile(
 
 @dataclass
 class Mesh:
-    """Triangles. Corner arrays are per triangle, so that seams need no special care."""
+    """A triangle mesh. Attributes are stored per corner, so seams need no special handling."""
 
-    corners: np.ndarray  # (F, 3, 3) float64 places
+    corners: np.ndarray  # (F, 3, 3) float64 positions
     normals: np.ndarray  # (F, 3, 3) unit
     uv: np.ndarray  # (F, 3, 2), v = 0 at the bottom of the texture
     material: np.ndarray  # (F,) index into textures
-    # (h, w, 3) float32 RGB in [0, 1] each, or RGBA with holes; 1x1 where the material is plain
+    # Each is (h, w, 3) float32 RGB in [0, 1], or RGBA if partly transparent; 1x1 for a plain colour
     textures: list[np.ndarray]
     colours: np.ndarray | None = None  # (F, 3, 3) RGB in [0, 1] by which the texture is multiplied
 
 
 class Material(NamedTuple):
-    """What an MTL file says of a material."""
+    """A material from an MTL file."""
 
     colour: tuple[float, ...] = GREY
     picture: np.ndarray | None = None  # (h, w, 3 or 4) float32
-    scale: tuple[float, float] = (1.0, 1.0)  # by which the places on the picture are multiplied
-    offset: tuple[float, float] = (0.0, 0.0)  # and what is added then
+    scale: tuple[float, float] = (1.0, 1.0)  # multiplies the UV coordinates
+    offset: tuple[float, float] = (0.0, 0.0)  # added to the UV coordinates after scaling
 
 
 def read_mesh(path: str | Path, up: str = "y") -> Mesh:
-    """The mesh of a file, all parts in one. up: the axis that points up in the file, y or z.
+    """Reads a mesh file and merges all its parts. `up` is the file's up axis, "y" or "z".
 
-    ValueError or OSError names the file. Missing and unreadable pictures and materials are reported
-    in a line, and leave a plain colour.
+    Raises ValueError or OSError with the file's name. A missing or unreadable texture or material
+    gives a one-line warning and is replaced by a plain colour.
     """
     path = Path(path)
     try:
@@ -67,7 +67,10 @@ def read_mesh(path: str | Path, up: str = "y") -> Mesh:
 
 
 def fit(mesh: Mesh) -> Mesh:
-    """The mesh about the origin, its bounding box of diagonal 1. ValueError without extent."""
+    """Centres `mesh` at the origin and scales its bounding box to a diagonal of 1.
+
+    Raises ValueError if the diagonal is zero or not finite.
+    """
     flat = mesh.corners.reshape(-1, 3)
     low, high = flat.min(0), flat.max(0)
     size = np.linalg.norm(high - low)
@@ -84,8 +87,9 @@ def read_obj(path: Path) -> Mesh:
 
 
 def parse_obj(path: Path, text: str) -> Mesh:
-    """The mesh that the text of an OBJ file describes (v, vt, vn, f, usemtl, mtllib). Colours of
-    the vertices count where a material has no picture.
+    """Parses the text of an OBJ file (v, vt, vn, f, usemtl, mtllib).
+
+    Vertex colours are used only on faces whose material has no texture.
     """
     lists: dict[str, list[list[float]]] = {"v": [], "vt": [], "vn": []}
     corners, sizes, counts, looks = [], [], [], []
@@ -107,7 +111,8 @@ def parse_obj(path: Path, text: str) -> Mesh:
             materials |= read_materials(path, rest.strip())
     if not sizes:
         raise ValueError("no faces in this file")
-    # Numbers (C, v / vt / vn) from 1, negative ones from the end so far, 0: not given -> from 0, -1
+    # Convert the (C, 3) OBJ indices of v, vt and vn to 0-based, with -1 for missing. In OBJ they
+    # are 1-based, and negative ones count back from the last element defined so far
     index = np.array(corners)
     index = np.where(index < 0, index + np.repeat(counts, sizes, 0), index - 1)
     tables = [np.array([(row + [0.0] * 6)[:6] for row in rows or [[]]]) for rows in lists.values()]
@@ -133,7 +138,7 @@ def parse_obj(path: Path, text: str) -> Mesh:
 
 
 def read_materials(path: Path, names: str) -> dict[str, Material]:
-    """The materials of the MTL files that an OBJ file names in a line."""
+    """Reads the MTL files in `names`, the arguments of an mtllib line in the OBJ file `path`."""
     files = [find_file(path.parent, name) for name in (names, *names.split())]
     found = [file for file in dict.fromkeys(files) if file]
     if not found:
@@ -152,7 +157,7 @@ def read_materials(path: Path, names: str) -> dict[str, Material]:
 
 
 def make_material(path: Path, about: dict[str, str]) -> Material:
-    """The material that the lines of an MTL file make, by their keys in small letters."""
+    """Builds a Material from its MTL statements. about: {lowercase keyword: rest of the line}."""
     colour = tuple(float(word) for word in about["kd"].split()[:3]) if "kd" in about else GREY
     picture, mask = (read_picture(path, about.get(key)) for key in ("map_kd", "map_d"))
     if picture is None and mask is None:
@@ -161,7 +166,7 @@ def make_material(path: Path, about: dict[str, str]) -> Material:
         picture = np.ones_like(mask)
         picture[..., :3] = colour
     rgb, alpha = picture[..., :3], picture[..., 3]
-    if mask is not None:  # in its alpha, or in grey
+    if mask is not None:  # opacity is in the mask's alpha channel, or else in its grey level
         holes = mask[..., 3] if mask[..., 3].min() < 1 else mask[..., 0]
         alpha = cv2.resize(holes, rgb.shape[1::-1])
     options = {found[2]: found[3].split() for found in OPTION.finditer(about.get("map_kd", ""))}
@@ -171,8 +176,9 @@ def make_material(path: Path, about: dict[str, str]) -> Material:
 
 
 def read_picture(path: Path, line: str | None) -> np.ndarray | None:
-    """The picture (h, w, 4) float32 RGBA in [0, 1] that an MTL file names; None where there is
-    none. One that is missing or unreadable is reported.
+    """Reads the texture named in `line` of an MTL file as (h, w, 4) float32 RGBA in [0, 1].
+
+    Returns None if `line` is None. Warns and returns None if the file is missing or unreadable.
     """
     if line is None:
         return None
@@ -189,8 +195,9 @@ def read_picture(path: Path, line: str | None) -> np.ndarray | None:
 
 
 def find_file(folder: Path, name: str) -> Path | None:
-    """A file that a mesh names, as it lies here: \\ may stand for /, letters be small or large, and
-    the first parts be those of another computer.
+    """Finds a file that a mesh refers to under `folder`, or returns None.
+
+    Accepts backslashes as separators, ignores case, and drops path prefixes from other computers.
     """
     if name and (folder / name).is_file():
         return folder / name
@@ -207,8 +214,10 @@ def find_file(folder: Path, name: str) -> Path | None:
 
 
 def with_holes(rgb: np.ndarray, alpha: np.ndarray) -> np.ndarray:
-    """A texture (h, w, 3), or (h, w, 4) where a part is transparent: these pixels get the mean
-    colour, or they would darken the rims. An alpha that leaves nothing means something else.
+    """Returns an RGBA texture (h, w, 4) if `alpha` is partly transparent, otherwise `rgb`.
+
+    Fully transparent pixels get the mean colour, so that they do not darken the edges. An `alpha`
+    that is transparent everywhere is assumed not to be opacity, and is ignored.
     """
     seen = alpha >= 0.5
     if seen.all() or not seen.any():
@@ -221,16 +230,17 @@ def with_holes(rgb: np.ndarray, alpha: np.ndarray) -> np.ndarray:
 
 
 def read_polygons(path: Path) -> Mesh:
-    """Read an OFF or PLY file. trimesh fills the notches of polygons, or fails: so these files are
-    read like an OBJ file.
+    """Reads an OFF or PLY file.
+
+    Polygons go through the OBJ parser, because trimesh fills in concave polygons or fails on them.
     """
     if path.suffix.lower() == ".off":
         rows = [line.partition("#")[0].split() for line in storage.read_text(path).splitlines()]
         rows = [row for row in rows if row]
-        head = rows[0].pop(0)  # OFF, which the numbers may follow
+        head = rows[0].pop(0)  # the OFF keyword; the counts may follow on the same line
         sizes, *rows = [row for row in rows if row]
         vertices, faces = rows[: int(sizes[0])], rows[int(sizes[0]) :]
-        if "N" in head:  # with normals, and not colours, beside the places
+        if "N" in head:  # the columns after the position are normals, not colours
             vertices = [row[:3] for row in vertices]
         faces = [[int(word) for word in row[1 : int(row[0]) + 1]] for row in faces]
     else:
@@ -250,7 +260,7 @@ def read_polygons(path: Path) -> Mesh:
 
 
 def _check_counts(path: Path) -> None:
-    """meshio allocates whatever the header of a PLY file claims."""
+    """Raises ValueError if a PLY header claims impossible counts, which meshio would allocate."""
     with open(path, "rb") as file:
         header = file.read(2**16).partition(b"end_header")[0].decode("latin-1")
     for kind, count in re.findall(r"^element\s+(vertex|face)\s+(\d+)", header, re.MULTILINE):
@@ -281,8 +291,9 @@ def read_scene(path: Path) -> Mesh:
         rotate = matrix[..., :3, :3]
         places = (rotate @ part.vertices[..., None])[..., 0] + matrix[..., :3, 3]
         normals = 0 * places
-        if "vertex_normals" in part._cache:  # in the file
-            rigid = np.cross(np.roll(rotate, -1, -2), np.roll(rotate, -2, -2))  # up to its length
+        if "vertex_normals" in part._cache:  # the file provides normals
+            # The cofactor matrix transforms normals, up to scale
+            rigid = np.cross(np.roll(rotate, -1, -2), np.roll(rotate, -2, -2))
             normals = (rigid @ part.vertex_normals[..., None])[..., 0]
         number = np.full(len(part.faces), len(textures))
         texture, *surface = surface_of(part, materials)
@@ -297,9 +308,10 @@ def read_scene(path: Path) -> Mesh:
 def surface_of(
     part: Any, materials: list[dict] | None
 ) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """Texture, places on it (F, 3, 2) and colours (F, 3, 3) of a part that trimesh has read.
+    """Returns the texture, UV coordinates (F, 3, 2) and colours (F, 3, 3) of a trimesh part.
 
-    materials: of a glTF file, whose colours are amounts of light and not levels as in pictures.
+    materials: the glTF materials, or None for other formats. glTF colours are linear RGB, so they
+    are gamma-encoded here to match the textures.
     """
     faces, visual = part.faces, part.visual
     texture, uv = np.ones((1, 1, 3), np.float32), np.zeros((len(faces), 3, 2))

@@ -1,4 +1,4 @@
-"""Photographs as textures: they run through an object in one direction, mirrored where they end."""
+"""Photographs as textures: projected through an object along one axis, with mirrored tiling."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -11,12 +11,12 @@ from common.files.fingerprints import content_digest, fingerprints
 from common.files.photographs import list_photographs
 from synth.texture import Material
 
-SHARE = 0.8  # of the materials that become photographs
+SHARE = 0.8  # fraction of the materials that are replaced by photographs
 
 
 @cache
 def find_photos(folder: Path | None) -> list[Path]:
-    """The pictures of a folder, if one is given. SystemExit where it has none."""
+    """Lists the images in `folder`, or returns [] for None. Raises SystemExit if it has none."""
     photos = list_photographs(folder) if folder and folder.is_dir() else []
     if folder and not photos:
         raise SystemExit(f"--photos takes a folder with images; {folder} has none")
@@ -24,7 +24,7 @@ def find_photos(folder: Path | None) -> list[Path]:
 
 
 def photo_settings(photos: Sequence[Path]) -> dict:
-    """What `output.stamp` records of the photographs: their names and a digest of the files."""
+    """Returns the photographs' names and content digest, for `output.stamp` to record."""
     settings: dict = {"photos": [file.name for file in photos]}
     if photos:
         settings["photo_digest"] = content_digest(fingerprints(Path(), map(str, photos)))
@@ -34,7 +34,7 @@ def photo_settings(photos: Sequence[Path]) -> dict:
 def show_photos(
     materials: list[Material], photos: Sequence[Path], rng: np.random.Generator
 ) -> None:
-    """Replace most of these materials by photographs."""
+    """Replaces a random fraction SHARE of `materials` by photographs, in place."""
     for i in np.flatnonzero(rng.random(len(materials)) < SHARE):
         way = rng.choice([-1, 1], 3) * rng.uniform(0.6, 1.4, 3)  # oblique to walls and floors
         side = np.cross(way, [0, 0, 1])

@@ -1,15 +1,15 @@
-"""Triangles of polygons, and normals where a file has none."""
+"""Triangulates polygons, and computes the normals that a mesh file lacks."""
 
 import numpy as np
 from scipy.sparse import csr_array
 
 from common.files.disk import tell_once
 
-ROUND = np.cos(np.deg2rad(40))  # of the largest angle by which a round surface bends at an edge
+ROUND = np.cos(np.deg2rad(40))  # cosine of the largest angle between faces that is shaded smooth
 
 
 def _tiny(x: np.ndarray) -> float:
-    """What to divide by in place of 0. A mesh may have any unit, so no length is too small."""
+    """Returns the smallest safe divisor for `x`. A fixed epsilon would not suit every mesh unit."""
     return float(np.finfo(np.result_type(x, np.float32)).tiny)
 
 
@@ -18,13 +18,15 @@ def unit(x: np.ndarray) -> np.ndarray:
 
 
 def face_normals(corners: np.ndarray) -> np.ndarray:
-    """Normals (F, 3), as long as the triangles are large."""
+    """Returns unnormalized normals (F, 3), whose length is twice the triangle's area."""
     return np.cross(corners[:, 1] - corners[:, 0], corners[:, 2] - corners[:, 0])
 
 
 def complete_normals(corners: np.ndarray, normals: np.ndarray) -> np.ndarray:
-    """Unit normals at the corners of triangles, both (F, 3, 3). Where they are 0, the mean of all
-    triangles that meet there, by their angles, but for those beyond an edge.
+    """Returns unit normals (F, 3, 3) for triangle `corners` (F, 3, 3), filling in zero `normals`.
+
+    A missing normal is the angle-weighted mean over the triangles that share the vertex, excluding
+    triangles across a sharp edge (see ROUND).
     """
     is_known = np.abs(normals).sum(-1, keepdims=True) > 0
     if is_known.all():
@@ -36,7 +38,7 @@ def complete_normals(corners: np.ndarray, normals: np.ndarray) -> np.ndarray:
     grid = np.rint(points / np.ptp(points, 0).max().clip(_tiny(points)) * 1e6)
     place = np.unique(grid, axis=0, return_inverse=True)[1].ravel()
     share = csr_array((np.ones(len(place)), (np.arange(len(place)), place)))
-    one, other = (share @ share.T).nonzero()  # all pairs of corners that meet
+    one, other = (share @ share.T).nonzero()  # all pairs of corners at the same position
     near = (flat[one // 3] * flat[other // 3]).sum(-1) > ROUND
     smooth = np.zeros((len(place), 3))
     np.add.at(smooth, one[near], (flat[other // 3] * angles[other, None])[near])
@@ -44,8 +46,10 @@ def complete_normals(corners: np.ndarray, normals: np.ndarray) -> np.ndarray:
 
 
 def triangulate(places: np.ndarray, sizes: np.ndarray) -> np.ndarray:
-    """Triangles (T, 3) that fill polygons, as rows of `places` (C, 3): the corners of all polygons,
-    one after the other. sizes (P,): their numbers of corners.
+    """Triangulates polygons. Returns triangles (T, 3) as row indices into `places`.
+
+    places: (C, 3), the vertices of all polygons, concatenated.
+    sizes: (P,), the number of vertices of each polygon.
     """
     starts = np.cumsum(sizes) - sizes
     found = []
@@ -63,7 +67,7 @@ def triangulate(places: np.ndarray, sizes: np.ndarray) -> np.ndarray:
 
 
 def cut_ears(polygon: np.ndarray, normal: np.ndarray, fan: np.ndarray) -> np.ndarray:
-    """Triangles (T, 3) that fill a polygon (N, 3) with notches; without the package, `fan`."""
+    """Triangulates a concave polygon (N, 3) into (T, 3). Returns `fan` without mapbox_earcut."""
     try:
         from mapbox_earcut import triangulate_float64
     except ImportError:

@@ -19,8 +19,8 @@ from synth.photos import find_photos, photo_settings
 from synth.rooms.scenes import PLACES, Rooms
 
 SIZE = (168, 224)
-VERSION = 2  # raise when the same seed gives other pictures
-# Module, the method of Rooms that draws for it, and where its pictures lie
+VERSION = 2  # increment when the same seed gives different images
+# {layout: (module that writes it, Rooms method that renders a sample, glob for the contact sheet)}
 LAYOUTS = {
     "moge": (moge, "view", "train/*/image.jpg"),
     "stereo": (stereo, "pair", "train/left/rgb/*.jpg"),
@@ -34,7 +34,7 @@ def arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--for", dest="layout", choices=LAYOUTS, required=True, help=words)
     parser.add_argument("--samples", type=int, default=4, help="rays per pixel, before denoising")
     parser.set_defaults(workers=os.cpu_count())
-    # The options of all layouts; those of the chosen one get their defaults in `complete`
+    # Add the options of all layouts with default None. `complete` sets the chosen layout's defaults
     for layout, (module, _, _) in LAYOUTS.items():
         module.arguments(parser)
         parser.set_defaults(**dict.fromkeys(defaults(layout)))
@@ -45,14 +45,14 @@ def arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def defaults(layout: str) -> dict:
-    """The options of a layout's own command, but for --photos, which means something else here."""
+    """Returns the default options of `layout`, except --photos, which has another meaning here."""
     parser = argparse.ArgumentParser(add_help=False)
     LAYOUTS[layout][0].arguments(parser)
     return {action.dest: action.default for action in parser._actions if action.dest != "photos"}
 
 
 def complete(args: argparse.Namespace) -> None:
-    """Fill in the defaults of the chosen layout. SystemExit for an option of another one."""
+    """Fills in the chosen layout's defaults. Raises SystemExit for options of another layout."""
     own = defaults(args.layout)
     for layout in LAYOUTS:
         for name in defaults(layout).keys() - own.keys():
@@ -72,7 +72,7 @@ def write(out: Path, args: argparse.Namespace) -> None:
             f"rooms: these scenes need Blender ({error}). Install it with `pip install -r "
             "requirements-rooms.txt` in an environment with Python 3.11."
         ) from None
-    if args.workers > 1:  # they inherit the path, on which bpy puts a folder with another bpy
+    if args.workers > 1:  # workers inherit sys.path, to which bpy adds a folder with another bpy
         sys.path[:] = paths
     complete(args)
     photos = find_photos(args.photos)[:24] if args.photos else []

@@ -1,4 +1,4 @@
-"""Colours by Blender's Cycles on a CPU: meshes, finishes, lamps and sky of a Setting -> light.
+"""Renders a Setting (meshes, finishes, lamps, sky) to linear RGB with Blender's Cycles on a CPU.
 
 The only file that needs the package bpy, which is under the GPL.
 """
@@ -21,7 +21,7 @@ from synth.scene import Body, Camera
 
 
 def _image(name: str, pixels: np.ndarray) -> bpy.types.Image:
-    """A picture (rows from below, columns, 3 or 4) float32, as it is."""
+    """Converts float32 `pixels` (H, W, 3 or 4), bottom row first, to a raw-data Blender image."""
     h, w = pixels.shape[:2]
     image = bpy.data.images.new(name, w, h, alpha=True, float_buffer=True, is_data=True)
     full = np.ones((h, w, 4), np.float32)
@@ -38,7 +38,7 @@ def _stains() -> bpy.types.Image:
 
 @cache
 def material(finish: str, photo: Path | None) -> bpy.types.Material:
-    """The finish as a material; a part's colour and its place on the pattern come from the mesh."""
+    """Builds the Blender material for `finish`. Colours and UV coordinates come from the mesh."""
     look = FINISHES[finish]
     made = bpy.data.materials.new(finish)
     made.use_nodes = True
@@ -126,7 +126,7 @@ def _mesh(bodies: list[Body], posed: bool, photos: dict[str, Path]) -> bpy.types
     slots = np.concatenate([np.full(len(p.triangles), names.index(p.finish)) for p in parts])
     mesh.polygons.foreach_set("material_index", slots.astype(np.int32))
     mesh.polygons.foreach_set("use_smooth", np.concatenate([part.smooth for part in parts]))
-    # Every part shows another piece of its pattern, but for what is printed on it
+    # Offset each part's UVs so that it shows a different piece of its pattern, except for prints
     shift = lambda i, part: (0.618 * i % 1) * 7.3 if FINISHES[part.finish].tile else 0.0
     uv = np.concatenate([part.uv + shift(i, part) for i, part in enumerate(parts)])
     mesh.uv_layers.new(name="uv").data.foreach_set("uv", uv.astype(np.float32).ravel())
@@ -140,7 +140,7 @@ def _mesh(bodies: list[Body], posed: bool, photos: dict[str, Path]) -> bpy.types
 
 @contextlib.contextmanager
 def _quiet() -> Iterator[None]:
-    """Blender writes a line for each picture to the standard output, past Python."""
+    """Silences stdout at the file descriptor, where Blender's native code logs every image."""
     kept, nothing = os.dup(1), os.open(os.devnull, os.O_WRONLY)
     os.dup2(nothing, 1)
     try:
@@ -152,10 +152,10 @@ def _quiet() -> Iterator[None]:
 
 
 class Stage:
-    """A setting in Blender, ready to be drawn by any camera at any time."""
+    """A Setting loaded into Blender, which can be rendered from any camera at any time."""
 
     def __init__(self, setting: Setting, photos: dict[str, Path]) -> None:
-        """photos: a picture file for each finish whose pattern it replaces."""
+        """photos: {finish: image file that replaces the finish's pattern}."""
         self.scene = bpy.context.scene
         for objects in (bpy.data.objects, bpy.data.meshes, bpy.data.lights, bpy.data.cameras):
             for old in list(objects):
@@ -196,7 +196,7 @@ class Stage:
         picture = tree.nodes.new("ShaderNodeTexEnvironment")
         picture.image = _image("sky", pixels)
         tree.links.new(picture.outputs["Color"], tree.nodes["Background"].inputs["Color"])
-        # The default map for sampling costs 3 s a scene
+        # The default importance sampling map would take 3 s per scene
         world.cycles.sampling_method, world.cycles.sample_map_resolution = "MANUAL", 128
 
     def _settings(self) -> None:
@@ -210,7 +210,10 @@ class Stage:
         cycles.caustics_reflective = cycles.caustics_refractive = cycles.use_light_tree = False
 
     def draw(self, camera: Camera, time: float, samples: int, focus: float = 0.0) -> np.ndarray:
-        """The light (H, W, 3) float32 at a camera; `focus`: metres to what is sharp (0: all)."""
+        """Renders linear RGB (H, W, 3) float32 from `camera` at `time`.
+
+        focus: the focus distance in metres; 0 disables depth of field.
+        """
         for body, thing in self.moving:
             pose = np.eye(4)
             pose[:3, :3], pose[:3, 3] = body.pose(time)

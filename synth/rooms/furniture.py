@@ -1,5 +1,7 @@
-"""Furniture and fittings. Each function takes a generator and a width, and gives a Piece: its back
-at y = 0, its front towards +y, standing on z = 0.
+"""Furniture and fittings.
+
+Each function takes a random generator and a width, and returns a Piece that stands on z = 0, with
+its back at y = 0 and its front facing +y.
 """
 
 from itertools import product
@@ -48,7 +50,7 @@ def sofa(rng: Rng, w: float) -> Piece:
 
 
 def shelf(rng: Rng, w: float) -> Piece:
-    """Open shelves with rows of books, or room for things."""
+    """Open shelves, with rows of books or free space for other objects."""
     skin, h, d = wood(rng), rng.uniform(0.8, 2.3), rng.uniform(0.24, 0.4)
     count = max(2, round(h / rng.uniform(0.28, 0.45)))
     step = (h - 0.06) / count
@@ -146,7 +148,7 @@ def desk(rng: Rng, w: float) -> Piece:
 
 
 def chair(rng: Rng, _w: float = 0.45) -> Piece:
-    """Its back rest at y = 0."""
+    """A chair with its backrest at y = 0."""
     skin, cover = wood(rng), seat(rng)
     w, h = rng.uniform(0.4, 0.5), rng.uniform(0.8, 1.0)
     if rng.random() < 0.25:  # an office chair
@@ -355,7 +357,7 @@ def piano(rng: Rng, _w: float) -> Piece:
 
 
 def television(rng: Rng, w: float) -> Piece:
-    """On a low cabinet."""
+    """A television on a low cabinet."""
     parts = cabinet(rng, max(w, 1.1), 0.45, 0.42).parts
     wide = rng.uniform(0.8, 1.3)
     tall = 0.57 * wide
@@ -367,7 +369,7 @@ def television(rng: Rng, w: float) -> Piece:
 
 
 def rack(rng: Rng, w: float) -> Piece:
-    """A shop's or store room's shelves, full of room."""
+    """Empty shelving for a shop or store room."""
     h, d, skin = rng.uniform(1.5, 2.3), rng.uniform(0.35, 0.6), metal(rng)
     count = int(rng.integers(4, 7))
     board = skin if rng.random() < 0.6 else wood(rng)

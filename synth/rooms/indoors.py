@@ -19,7 +19,7 @@ Furniture = Callable[[Rng, float], t.Piece]
 
 @dataclass(frozen=True)
 class Kind:
-    """A kind of room: its furniture with least and greatest width, and what lies about in it."""
+    """A room type: its furniture as (builder, min width, max width), and its small objects."""
 
     pieces: Sequence[tuple[Furniture, float, float]]
     things: Sequence[t.Maker]
@@ -78,8 +78,9 @@ KINDS = {
 
 
 class Inside:
-    """A room of a kind that is being furnished: its bodies, and the places (low, high) that are
-    taken on its floor. `mess`: how much lies about, 0 to 1.
+    """A room being furnished. Tracks its bodies and the occupied floor rectangles (low, high).
+
+    mess: the amount of clutter, from 0 to 1.
     """
 
     def __init__(self, rng: Rng, kind: Kind, size: Vector, mess: float) -> None:
@@ -89,7 +90,7 @@ class Inside:
         self.taken: list[tuple[np.ndarray, np.ndarray]] = []
 
     def take(self, parts: list[Part], at: np.ndarray, turn: float, gap: float = 0.03) -> bool:
-        """Whether the thing fits there; then the place is taken."""
+        """Reserves floor space for `parts` at position `at`. Returns False if they do not fit."""
         low, high = t.extent(moved(parts, at, turn))
         low, high = low[:2] - gap, high[:2] + gap
         if (low < -self.half - 0.05).any() or (high > self.half + 0.05).any():
@@ -110,7 +111,7 @@ class Inside:
                 self.bodies += [place(*thing) for thing in things]
 
     def along_wall(self, long: float, start: np.ndarray, turn: float, hole: dict | None) -> None:
-        """Furniture along a wall, from one corner to the other, and what hangs above it."""
+        """Adds furniture along a wall, from corner to corner, and wall decorations above it."""
         rng = self.rng
         right, towards = upright(turn).T[:2]
         pieces, hung = list(self.kind.pieces), []
@@ -146,7 +147,7 @@ class Inside:
             self.bodies.append(place(hung, start, turn))
 
     def middle(self) -> None:
-        """What stands and lies in the middle of the room."""
+        """Adds a rug, free-standing furniture and floor clutter in the middle of the room."""
         rng, kind, size = self.rng, self.kind, 2 * self.half
         if min(size) > 2.6 and rng.random() < 0.5:
             skin = str(rng.choice(["rug0", "rug1", "rug2", "carpet", "stripes"])), hue(rng)
@@ -179,7 +180,7 @@ class Inside:
                 if rng.random() < 0.25:
                     continue
                 chair = f.chair(np.random.default_rng(seed))
-                # Its back away from the table
+                # The chair faces the table
                 y = (high if side > 0 else low)[1] + side * rng.uniform(0.15, 0.5)
                 own = turn + (np.pi if side > 0 else 0) + rng.normal(0, 0.15)
                 spot = at + upright(turn) @ [x, y, 0]
@@ -212,7 +213,7 @@ def window(rng: Rng, long: float, h: float, skin: Skin) -> tuple[list[Part], dic
 
 
 def curtains(rng: Rng, hole: dict) -> list[Part]:
-    """Curtains beside a window or before it, or a blind."""
+    """Open or drawn curtains, or a blind, for the window opening `hole`."""
     parts, x, w, top = [], hole["x"], hole["w"], hole["top"]
     kind = rng.random()
     if kind < 0.25:  # slats
@@ -320,7 +321,7 @@ def room(rng: Rng) -> Setting:
         if hole:
             if rng.random() < 0.75:
                 wall += curtains(rng, hole)
-            # The sky's light as a lamp in the window, which needs far fewer samples
+            # Model the sky's light as a lamp in the window, which needs far fewer samples
             tall, middle = hole["top"] - hole["sill"], (hole["top"] + hole["sill"]) / 2
             at = start + upright(turn) @ [hole["x"], -0.03, middle]
             power = hole["w"] * tall * rng.uniform(15, 45) * (0.03 if dark else 1)

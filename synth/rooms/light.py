@@ -8,8 +8,8 @@ from synth.rooms.shapes import Rng, Vector, upright
 from synth.rooms.truth import first_hits, look, triangles_at
 from synth.scene import Body, Camera, unit_vector
 
-ROWS, COLUMNS = 96, 192  # of a sky's picture
-# Colours of the zenith and of the horizon, and how cloudy it is
+ROWS, COLUMNS = 96, 192  # size of the sky's environment map
+# {kind: (zenith colour, horizon colour, cloud cover)}
 SKIES = {
     "clear": ((0.18, 0.36, 0.85), (0.75, 0.85, 1.0), 0.1),
     "cloudy": ((0.22, 0.4, 0.8), (0.8, 0.86, 0.95), 0.55),
@@ -21,26 +21,26 @@ SKIES = {
 
 @dataclass
 class Lamp:
-    """A light that is not a thing to be seen. `power`: watts; a sun's: W/m2."""
+    """A light source that the camera cannot see. `power` is in watts, or W/m2 for a sun."""
 
     kind: str  # "SUN", "AREA", "POINT", "SPOT"
     at: Vector
     towards: Vector  # direction of its light
     power: float
     colour: Vector
-    size: tuple[float, float] = (0.1, 0.1)  # metres; a sun's: radians
+    size: tuple[float, float] = (0.1, 0.1)  # metres; radians for a sun
 
 
 @dataclass
 class Setting:
-    """A scene: what stands in it, its light, and where a camera may stand and look."""
+    """A scene: its bodies, its lighting, and the bounds for camera positions and targets."""
 
     bodies: list[Body]
     lamps: list[Lamp]
-    sky: np.ndarray  # (ROWS, COLUMNS, 3) light from all directions, see `sky`
-    eyes: tuple[Vector, Vector]  # lowest and highest place of a camera
-    targets: tuple[Vector, Vector]  # and of what it looks at
-    near: float = 0.5  # nothing is nearer to a camera
+    sky: np.ndarray  # (ROWS, COLUMNS, 3) environment map, see `sky`
+    eyes: tuple[Vector, Vector]  # (min, max) corners of the box of camera positions
+    targets: tuple[Vector, Vector]  # (min, max) corners of the box of look-at points
+    near: float = 0.5  # minimum depth in a view, in metres; close-ups and paths allow less
 
     def hits(self, time: float, camera: Camera, uv: np.ndarray) -> tuple[np.ndarray, ...]:
         """See synth.scene.Scene.hits."""
@@ -49,23 +49,21 @@ class Setting:
         return ids[hit] - 1, points[hit], normal[hit]
 
     def sees(self, time: float, camera: Camera, points: np.ndarray, _: np.ndarray) -> np.ndarray:
-        """Which world points (N, 3) on its surfaces a camera sees: in its image, and with nothing
-        before them.
-        """
+        """Returns which world `points` (N, 3) on surfaces are inside the image and unoccluded."""
         uv, z = camera.project(points)
         inside = camera.shows(uv, z)
         depth = first_hits(triangles_at(self.bodies, time).corners, camera, uv[inside])[1]
-        inside[inside] = depth > z[inside] * (1 - 1e-5)  # its own surface may seem to be nearer
+        inside[inside] = depth > z[inside] * (1 - 1e-5)  # tolerance against self-occlusion
         return inside
 
 
 def place(parts: list, at: Vector = (0, 0, 0), turn: float = 0.0) -> Body:
-    """A body that stands still."""
+    """Returns a static Body at position `at`, rotated by `turn` radians about z."""
     return Body(parts, np.asarray(at, float), attitude=upright(turn))
 
 
 def clouds(rng: Rng, way: np.ndarray, cover: float) -> np.ndarray:
-    """Cloudiness 0..1 (ROWS, COLUMNS) of a layer above the ground: sums of waves."""
+    """Returns a cloud layer's opacity in 0..1 (ROWS, COLUMNS), made from a sum of sine waves."""
     flat = way[..., :2] / (np.abs(way[..., 2:]) + 0.12)
     total = np.zeros(way.shape[:2])
     for octave in range(1, 7):
@@ -76,8 +74,8 @@ def clouds(rng: Rng, way: np.ndarray, cover: float) -> np.ndarray:
 
 
 def sky(rng: Rng, sun: np.ndarray, kind: str) -> np.ndarray:
-    """Light from all directions under a sky of SKIES, about 1 in the middle of a clear day."""
-    # Rows from the lowest to the highest point, columns once around as Blender reads such pictures
+    """Returns the environment map for a `kind` in SKIES. Radiance is about 1 at noon if clear."""
+    # Equirectangular, in Blender's convention: rows go from nadir to zenith, columns span 360 deg
     height = ((np.arange(ROWS) + 0.5) / ROWS - 0.5)[:, None] * np.pi
     around = (0.5 - (np.arange(COLUMNS) + 0.5) / COLUMNS)[None] * 2 * np.pi
     way = unit_vector(around, height)
@@ -98,7 +96,10 @@ def sky(rng: Rng, sun: np.ndarray, kind: str) -> np.ndarray:
 
 
 def daylight(rng: Rng, night: float = 0.12) -> tuple[np.ndarray, list[Lamp], str]:
-    """A random sky, its sun (none under a grey sky) and its kind; `night`: chance of darkness."""
+    """Returns a random (environment map, lamps, kind of sky).
+
+    The lamps are one sun, or none under a grey sky. night: the probability of a night sky.
+    """
     chances = np.array([0.33, 0.27, 0.25, 0.15]) * (1 - night)
     kind = str(rng.choice(list(SKIES), p=[*chances, night]))
     around = rng.uniform(0, 2 * np.pi)

@@ -100,10 +100,10 @@ def _balcony(x: float, z: float, w: float) -> list[Part]:
 
 
 def tree(rng: Rng, fine: float = 1.0) -> list[Part]:
-    """A broad-leaved tree, a conifer or a bare tree; `fine`: share of its leaves."""
+    """A broad-leaved tree, a conifer or a bare tree. `fine` scales the number of leaves."""
     h, bark = rng.uniform(3.5, 9), ("bark", one(rng, ((0.16, 0.12, 0.08), (0.25, 0.23, 0.2))))
     thick, kind = 0.028 * h, rng.random()
-    if kind < 0.25:  # a conifer: flat whorls
+    if kind < 0.25:  # a conifer, with needles in flat tiers
         parts = turned([(thick, 0), (0.4 * thick, 0.6 * h), (0.01, h)], bark, steps=8)
         count = int(8000 * fine)
         z, around = rng.beta(1, 1.5, count), rng.uniform(0, 6.3, count)
@@ -137,7 +137,7 @@ def tree(rng: Rng, fine: float = 1.0) -> list[Part]:
 
 
 def bush(rng: Rng, w: float, d: float, h: float, fine: float = 1.0) -> list[Part]:
-    """A bush or a clipped hedge: a dark core in leaves."""
+    """A bush or a clipped hedge: a dark core covered with leaves."""
     green = np.array(one(rng, GREENS[:4]))
     size, power = (0.86 * w, 0.86 * d, 0.92 * h), rng.uniform(2, 7)
     parts = lump(size, ("lawn", 0.5 * green), power=power, rough=0.04, cells=8)
@@ -168,7 +168,7 @@ def car(rng: Rng) -> list[Part]:
     long, kind = rng.uniform(3.7, 4.8), rng.random()
     h = rng.uniform(1.4, 1.6) if kind < 0.8 else rng.uniform(1.9, 2.3)
     belt = 0.92 if kind < 0.8 else 1.1
-    # Seen from the side: x from the tail to the nose as a share of the length, and z
+    # Side profile (x, z): x runs from tail to nose, as a fraction of the car's length
     lower = [(-0.5, 0.3), (-0.5, 0.65), (-0.485, belt - 0.05), (-0.44, belt), (0.22, belt)]
     lower += [(0.4, belt - 0.1), (0.475, belt - 0.2), (0.5, 0.55), (0.495, 0.3)]
     if kind < 0.4:  # a saloon
@@ -258,7 +258,7 @@ def shed(rng: Rng) -> list[Part]:
 
 
 def horizon(rng: Rng, away: float) -> list[Body]:
-    """Woods, hills or houses all around, so that the ground does not end in nothing."""
+    """A ring of woods, hills or houses that hides the edge of the ground."""
     bodies, kind = [], rng.random()
     green = np.array(one(rng, GREENS))
     for around in np.arange(0, 2 * np.pi, 0.16):
@@ -279,7 +279,7 @@ def horizon(rng: Rng, away: float) -> list[Body]:
 
 
 def backdrop(rng: Rng, near: float) -> list[Body]:
-    """What the windows of a room show."""
+    """The outdoor scenery seen through a room's windows."""
     level = -rng.choice([0.2, 0.4, 3.0, 6.0])
     ground = str(rng.choice(["lawn", "paving", "asphalt"]))
     colour = (0.09, 0.14, 0.03) if ground == "lawn" else (0.2, 0.2, 0.2)
@@ -406,7 +406,7 @@ def garden(rng: Rng) -> Setting:
 def land(rng: Rng) -> Setting:
     """Hills with rocks and trees, perhaps with snow or sand."""
     sky, lamps, _ = daylight(rng, 0.03)
-    # Finer near the middle, where the cameras stand
+    # The terrain grid is finer near the centre, where the cameras are
     line = np.sinh(np.linspace(-3.2, 3.2, 130)) / np.sinh(3.2) * 90.0
     x, y = np.meshgrid(line, line)
     waves = [(rng.normal(size=2), rng.uniform(0, 6.3)) for _ in range(18)]

@@ -1,4 +1,4 @@
-"""From light to a photograph: exposure, white balance, contrast, vignetting, sharpness, noise."""
+"""Camera simulation: exposure, white balance, contrast, vignetting, sharpness and noise."""
 
 import cv2
 import numpy as np
@@ -7,28 +7,28 @@ from synth.rooms.shapes import Rng
 
 
 class Film:
-    """A random camera, the same for all frames of a clip: mostly good light, at times a bad one."""
+    """Random camera settings, shared by all frames of a clip. Mostly good, occasionally poor."""
 
     def __init__(self, rng: Rng) -> None:
-        # Factor on top of what brings the mean to a middle grey
+        # Multiplies the automatic exposure, which maps the mean to middle grey
         self.exposure = float(2 ** rng.normal(0, 0.4))
-        # Factors of red, green, blue
+        # White balance gains for red, green and blue
         self.balance = np.array([2 ** rng.normal(0, 0.13), 1.0, 2 ** rng.normal(0, 0.16)])
         self.contrast = float(rng.uniform(1.05, 1.8))
         self.colour = float(rng.uniform(0.75, 1.2))  # saturation
         self.vignette = float(rng.uniform(0, 0.7) ** 2)
         self.blur = float(rng.choice([0, 0, 0, rng.uniform(0.3, 0.7)]))  # pixels
         self.sharpen = float(rng.uniform(0, 1.6))
-        self.noise = float(0.003 + 0.03 * rng.beta(1, 4))  # of the sensor, at middle grey
-        self.coarse = float(rng.uniform(0, 0.7))  # pixels of a grain
-        self.dark = float(rng.uniform(0, 0.12))  # share of the scene's own darkness that stays
+        self.noise = float(0.003 + 0.03 * rng.beta(1, 4))  # sensor noise at middle grey
+        self.coarse = float(rng.uniform(0, 0.7))  # grain size of the noise, in pixels
+        self.dark = float(rng.uniform(0, 0.12))  # fraction of the darkness left uncompensated
 
 
 def meter(light: np.ndarray, film: Film) -> float:
-    """The exposure of an image of linear light (H, W, 3), as a camera's light meter sets it."""
+    """Returns the automatic exposure factor for a linear RGB image `light` (H, W, 3)."""
     grey = light.mean(-1)
     mean = float(np.exp(np.log(grey.clip(1e-4, 30)).mean()))
-    bright = float(np.percentile(grey, 85))  # windows may burn out, walls may not
+    bright = float(np.percentile(grey, 85))  # windows may be overexposed, but not walls
     return film.exposure * min(0.19 / mean ** (1 - film.dark), 0.7 / max(bright, 1e-4))
 
 
@@ -47,7 +47,7 @@ def develop(light: np.ndarray, film: Film, exposure: float, rng: Rng) -> np.ndar
     x = x + film.noise * np.sqrt(x.clip(0) * 0.18 + 0.002) * 1.5 * grain
     grey = x.mean(-1, keepdims=True)
     x = (grey + film.colour * (x - grey)).clip(0)
-    # A soft shoulder: light up to 0.18 stays as it is, strong light nears 1
+    # Tone curve: contrast, then a soft shoulder that keeps values below 0.18 and saturates at 1
     x = (0.18 * (x / 0.18) ** film.contrast).clip(0)
     x = np.where(x < 0.18, x, 0.18 + 0.82 * np.tanh((x - 0.18) / 0.82))
     x = np.where(x < 0.0031, 12.92 * x, 1.055 * x.clip(1e-6) ** (1 / 2.4) - 0.055)

@@ -1,5 +1,7 @@
-"""A room, a street or a garden as each layout wants it: views, pairs, sequences and clips, with the
-same names and types as the toy scenes' (synth/moge.py, stereo.py, pi3.py, lbm.py).
+"""Renders rooms, streets and gardens for each layout: as views, pairs, sequences or clips.
+
+The outputs have the same keys and types as the toy scenes (synth/moge.py, stereo.py, pi3.py,
+lbm.py).
 """
 
 from dataclasses import dataclass
@@ -23,12 +25,12 @@ from synth.world import make_camera, rng_of
 
 Size = tuple[int, int]  # height and width
 Range = tuple[float, float]
-STREAM = 1000  # on top of the toy scenes' streams
+STREAM = 1000  # offset that separates these random streams from the toy scenes'
 PLACES = {room: 0.64, street: 0.14, garden: 0.13, land: 0.09}
 
 
 def random_setting(rng: Rng, kinds: tuple[str, ...] = ()) -> Setting:
-    """A place of any kind, or of one of these, such as "street"."""
+    """Returns a random scene of one of `kinds`, such as "street", or of any kind if it is empty."""
     makers = [make for make in PLACES if not kinds or make.__name__ in kinds]
     shares = np.array([PLACES[make] for make in makers])
     return makers[int(rng.choice(len(makers), p=shares / shares.sum()))](rng)
@@ -36,8 +38,11 @@ def random_setting(rng: Rng, kinds: tuple[str, ...] = ()) -> Setting:
 
 @dataclass(frozen=True)
 class Rooms:
-    """Draws scenes: `samples` rays a pixel, picture files for walls and screens, and which kinds of
-    places, or all.
+    """Renders scenes.
+
+    samples: rays per pixel.
+    photos: image files to show in picture frames and on televisions.
+    places: the kinds of scene to generate; empty for all kinds.
     """
 
     samples: int = 4
@@ -52,8 +57,9 @@ class Rooms:
         rng: Rng,
         blurred: bool = False,
     ) -> list[dict]:
-        """The frames that one camera takes along its way, see scene.render; `blurred`: but for what
-        the middle shows.
+        """Renders a frame, in the format of scene.render, for each of `cameras` and `times`.
+
+        All frames share one Film. blurred: add depth of field, focused on the image centre.
         """
         from synth.rooms.blender import Stage  # needs bpy
 
@@ -67,12 +73,12 @@ class Rooms:
                 focus = min(float(np.median(middle)), 50)
             light = stage.draw(camera, time, self.samples, focus)
             wanted = photo.meter(light, film)
-            exposure = (exposure + wanted) / 2 if exposure else wanted  # it follows slowly
+            exposure = (exposure + wanted) / 2 if exposure else wanted  # adapts gradually
             frames.append({**frame, "rgb": photo.develop(light, film, exposure, rng)})
         return frames
 
     def _find_place(self, seed: int, index: int, stream: int) -> tuple[Rng, Setting, Triangles]:
-        """A place, and its triangles without most leaves, for a quick look."""
+        """Returns (rng, a random scene, its triangles with 1 in 10 leaves for fast view search)."""
         rng = rng_of(seed, index, STREAM + stream)
         setting = random_setting(rng, self.places)
         return rng, setting, triangles_at(setting.bodies, 0.0, 10)

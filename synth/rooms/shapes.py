@@ -1,6 +1,6 @@
-"""Meshes as plain arrays: boxes, turned and drawn-out profiles, soft lumps, loose leaves.
+"""Meshes as plain arrays: boxes, revolved and extruded profiles, rounded lumps, loose leaves.
 
-A thing is a list of parts. It stands on z = 0 in its own coordinates, in metres, z up.
+An object is a list of parts. In its local coordinates (metres, z up) it stands on z = 0.
 """
 
 from collections.abc import Sequence
@@ -16,13 +16,13 @@ from synth.scene import turn as rotated
 Rng = np.random.Generator
 Vector = Sequence[float] | np.ndarray  # three numbers: x, y, z or linear red, green, blue
 Skin = tuple[str, Vector]  # a finish (surfaces.py) and its colour
-PRINTS = ("pack", "print", "page", "screen", "dial")  # finishes that fill each side of a box once
+PRINTS = ("pack", "print", "page", "screen", "dial")  # finishes stretched over each face, not tiled
 Profile = Sequence[tuple[float, float]]  # corners of an outline
 
 
 @dataclass
 class Part:
-    """Triangles of one finish. `uv` are metres on the surface, or 0..1 over a printed face."""
+    """Triangles that share one finish. `uv` is in metres, or in 0..1 across a printed face."""
 
     points: np.ndarray  # (V, 3)
     triangles: np.ndarray  # (F, 3) int
@@ -45,7 +45,7 @@ def upright(turn: float) -> np.ndarray:
 def moved(
     parts: list[Part], at: Vector = (0, 0, 0), turn: float = 0.0, tilt: float = 0.0
 ) -> list[Part]:
-    """The parts turned about x by `tilt`, then about z (radians), then shifted."""
+    """Rotates `parts` by `tilt` about x, then by `turn` about z (radians), then shifts by `at`."""
     rotation = upright(turn) @ rotated([tilt, 0, 0])
     return [replace(part, points=part.points @ rotation.T + at) for part in parts]
 
@@ -62,7 +62,7 @@ def _lattice(n: int) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
         for point in ([i, j], [i + 1, j], [i + 1, j + 1], [i, j + 1]):
             point.insert(axis, end)
             corners.append(numbers.setdefault(tuple(point), len(numbers)))
-        # (i, j) run along (y, z), (x, z), (x, y): left-handed for the middle one
+        # (i, j) run along (y, z), (x, z) or (x, y). The (x, z) case is left-handed
         if (end == 0) != (axis == 1):
             corners.reverse()
         triangles += [corners[:3], [corners[0], corners[2], corners[3]]]
@@ -70,12 +70,13 @@ def _lattice(n: int) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
     return np.array(list(numbers)), np.array(triangles), np.array(sides)
 
 
-U_AXIS, U_SIGN = np.array([1, 1, 0, 0, 0, 0]), np.array([-1, 1, 1, -1, 1, 1])  # of the six sides
+# For each of a box's six sides: the axis and sign of u, and the axis of v
+U_AXIS, U_SIGN = np.array([1, 1, 0, 0, 0, 0]), np.array([-1, 1, 1, -1, 1, 1])
 V_AXIS = np.array([2, 2, 2, 2, 1, 1])
 
 
 def _box_uv(corners: np.ndarray, sides: np.ndarray) -> np.ndarray:
-    """uv (F, 3, 2) of triangles (F, 3, 3) on a box's sides, so that print reads the right way."""
+    """Returns uv (F, 3, 2) for triangles (F, 3, 3) on a box's sides, so text is not mirrored."""
     row, corner = np.arange(len(sides))[:, None], np.arange(3)
     u = corners[row, corner, U_AXIS[sides][:, None]] * U_SIGN[sides][:, None]
     return np.stack([u, corners[row, corner, V_AXIS[sides][:, None]]], -1)
@@ -88,7 +89,7 @@ def box(
     turn: float = 0.0,
     edge: float = 0.0,
 ) -> list[Part]:
-    """A box that stands with the middle of its base at `at`; `edge`: radius of its edges."""
+    """A box with the centre of its base at `at`. `edge` is the radius of its rounded edges."""
     half = np.asarray(size, float) / 2
     radius = min(edge, 0.45 * min(size))
     lattice, triangles, sides = _lattice(3 if radius else 1)
@@ -107,7 +108,7 @@ def box(
         uv = uv / span[:, None] + 0.5
     elif skin[0] == "wood" and half[0] > half[2]:
         uv = uv[..., ::-1]  # the grain runs along the longer side
-    # The large faces stay flat, the edges are shaded round
+    # Flat shading for the large faces, smooth shading for the rounded edges
     normal = face_normals(corners)
     flat = np.abs(normal).max(1) > 0.999 * np.linalg.norm(normal, axis=1)
     part = Part(points + [0, 0, half[2]], triangles, uv, *skin, ~flat)
@@ -123,11 +124,12 @@ def lump(
     rough: float = 0.0,
     cells: int = 6,
 ) -> list[Part]:
-    """A soft body on its base: an ellipsoid (power 2) up to a pillow or a box (power 8);
-    `rough`: share by which the surface wanders, as a stone's.
+    """A superellipsoid with its base at `at`: an ellipsoid at `power` 2, a pillow or box at 8.
+
+    rough: relative amplitude of the bumps on the surface, as on a stone.
     """
     lattice, triangles, sides = _lattice(cells)
-    points = np.tan((2 * lattice / cells - 1) * np.pi / 4)  # even cells on a ball
+    points = np.tan((2 * lattice / cells - 1) * np.pi / 4)  # evenly sized cells on a sphere
     length = (np.abs(points) ** power).sum(1, keepdims=True) ** (1 / power)
     points = points / length
     if rough:
@@ -143,8 +145,9 @@ def lump(
 
 @cache
 def _net(rows: int, columns: int, closed: bool) -> tuple[np.ndarray, np.ndarray]:
-    """Triangles (F, 3) between points in rows and columns, and the row and column (F, 3, 2) of
-    their corners; the column after the last one is the first.
+    """Triangulates a grid of points. If `closed`, the last column connects to the first.
+
+    Returns the triangles (F, 3) and the (row, column) of each of their corners (F, 3, 2).
     """
     i, j = np.mgrid[: rows - 1, : columns - (not closed)].reshape(2, -1)
     places = np.stack([i, j], -1)
@@ -154,8 +157,10 @@ def _net(rows: int, columns: int, closed: bool) -> tuple[np.ndarray, np.ndarray]
 
 
 def sheet(points: np.ndarray, skin: Skin, closed: bool = False) -> list[Part]:
-    """A smooth surface through points (rows, columns, 3); `closed`: the last column meets the
-    first. Its front is where columns run to the right and rows upwards.
+    """A smooth surface through a grid of `points` (rows, columns, 3).
+
+    If `closed`, the last column connects to the first. Seen from the front, the column index
+    increases to the right and the row index upwards.
     """
     triangles, places = _net(*points.shape[:2], closed)
     ring = np.concatenate([points, points[:, :1]], 1) if closed else points
@@ -167,12 +172,12 @@ def sheet(points: np.ndarray, skin: Skin, closed: bool = False) -> list[Part]:
 
 
 def hanging(x: np.ndarray, y: np.ndarray, heights: Sequence[float], skin: Skin) -> list[Part]:
-    """A curtain whose folds run through places x, y (N,), between two heights."""
+    """A curtain that follows the horizontal curve `x`, `y` (N,) and spans the two `heights`."""
     return sheet(np.stack([np.stack([x, y, np.full(len(x), z)], -1) for z in heights]), skin)
 
 
 def turned(profile: Profile, skin: Skin, at: Vector = (0, 0, 0), steps: int = 20) -> list[Part]:
-    """A profile [(radius, z), ...] from the foot upwards, turned about z."""
+    """A surface of revolution about z. `profile` is [(radius, z), ...] from the bottom up."""
     angle = np.linspace(0, 2 * np.pi, steps, endpoint=False)
     radius, height = np.array(profile, float).T[:, :, None]
     height = np.repeat(height, steps, 1)
@@ -183,8 +188,9 @@ def turned(profile: Profile, skin: Skin, at: Vector = (0, 0, 0), steps: int = 20
 def drawn(
     profile: Profile, width: float, skin: Skin, at: Vector = (0, 0, 0), turn: float = 0.0
 ) -> list[Part]:
-    """A closed profile [(x, z), ...], clockwise seen from the front (-y), drawn out along y with
-    flat ends. The profile's middle sees all of it.
+    """Extrudes a closed `profile` [(x, z), ...] by `width` along y, with flat end caps.
+
+    The profile must run clockwise seen from the front (-y), and be star-shaped about its centre.
     """
     x, z = np.array(profile, float).T
     count = len(x)
@@ -210,8 +216,9 @@ def drawn(
 def flakes(
     rng: Rng, centres: np.ndarray, size: float, skin: Skin, upright: float = 0.0
 ) -> list[Part]:
-    """Loose leaves about `size` metres long at centres (N, 3), of slightly different colours;
-    `upright` 1: blades of grass that stand on their places.
+    """Loose leaves at `centres` (N, 3), about `size` metres long, in slightly varying colours.
+
+    With `upright` = 1 they are blades of grass rooted at `centres`.
     """
     count = len(centres)
     along = rng.normal(size=(count, 3))
@@ -233,7 +240,7 @@ def flakes(
 
 
 def rod(start: Vector, stop: Vector, radius: float, skin: Skin, steps: int = 8) -> list[Part]:
-    """A round bar between two places."""
+    """A cylinder from `start` to `stop`."""
     a, b = np.asarray(start, float), np.asarray(stop, float)
     along = b - a
     is_steep = abs(along[2]) >= 0.9 * np.linalg.norm(along)

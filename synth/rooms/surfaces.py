@@ -1,7 +1,7 @@
-"""What surfaces are made of: patterns computed once as small pictures, and how they shine.
+"""Surface materials: procedural textures (patterns), computed once, and their shading parameters.
 
-A pattern is (S, S, 4) float32: three factors of a part's colour, and a height in 0..1. It repeats
-every `tile` metres. `packs`, `prints`, `pages` and `screens` hold pictures of their own.
+A pattern is (S, S, 4) float32: RGB multipliers for a part's colour, and a height in 0..1. It
+repeats every `tile` metres. The pack, print, page and screen patterns are colour images instead.
 """
 
 import zlib
@@ -15,7 +15,7 @@ from scipy.spatial import KDTree
 
 from synth.rooms.shapes import Rng, Skin, Vector
 
-S = 256  # pixels a side of most patterns
+S = 256  # side length of most patterns, in pixels
 
 
 @dataclass(frozen=True)
@@ -23,14 +23,14 @@ class Finish:
     """How a surface looks, apart from its colour."""
 
     pattern: str
-    tile: float = 1.0  # metres until the pattern repeats; 0: the picture fills the face once
+    tile: float = 1.0  # period of the pattern in metres; 0: stretch it over the face
     rough: float = 0.6
     bump: float = 0.0  # height of the relief in metres
     metal: float = 0.0
     coat: float = 0.0
-    glow: float = 0.0  # light given off, as a factor of the colour
-    thin: float = 0.0  # share of light that passes, as through a leaf or a lamp shade
-    stains: float = 0.2  # how much large stains show, which also hide that a pattern repeats
+    glow: float = 0.0  # emission strength, as a multiple of the colour
+    thin: float = 0.0  # translucency: fraction of light transmitted, as by a leaf or lamp shade
+    stains: float = 0.2  # strength of large-scale stains, which also hide the tiling
 
 
 # fmt: off
@@ -78,8 +78,10 @@ FINISHES = {
 
 
 def _noise(rng: Rng, low: float, slope: float = 1.4, stretch: float = 1.0) -> np.ndarray:
-    """Fractal noise (S, S) that repeats, about 0 with deviation 1: waves from `low` a side on, the
-    finer the weaker; `stretch` times longer along the rows.
+    """Returns tileable fractal noise (S, S) with mean about 0 and standard deviation 1.
+
+    low: the lowest frequency, in cycles per side. Amplitudes fall as 1 / frequency ** `slope`.
+    stretch: factor by which features are elongated along the rows.
     """
     frequency = np.hypot(np.fft.fftfreq(S)[:, None] * S, np.fft.rfftfreq(S) * S * stretch)
     weight = np.where(frequency < low, 0, 1 / frequency.clip(1) ** slope)
@@ -88,7 +90,7 @@ def _noise(rng: Rng, low: float, slope: float = 1.4, stretch: float = 1.0) -> np
 
 
 def _cells(rng: Rng, count: int) -> tuple[np.ndarray, np.ndarray]:
-    """`count` irregular cells that repeat: number and pixels to the border, each (S, S)."""
+    """Tileable Voronoi cells. Returns (S, S) maps: cell index, and pixels to the cell border."""
     tree = KDTree(rng.random((count, 2)) * S, boxsize=S)
     pixels = np.mgrid[:S, :S].reshape(2, -1).T
     distance, number = (np.asarray(found) for found in tree.query(pixels, k=2))
@@ -99,7 +101,7 @@ def _cells(rng: Rng, count: int) -> tuple[np.ndarray, np.ndarray]:
 def _rows(
     rng: Rng, rows: int, columns: int, shift: float, gap: float
 ) -> tuple[np.ndarray, np.ndarray]:
-    """Bricks, planks, tiles: a random value for each (S, S) and where the gaps are (S, S)."""
+    """Bricks, planks or tiles. Returns (S, S) maps: a random value per tile, a gap mask."""
     y, x = np.mgrid[:S, :S] / S
     row = np.floor(y * rows).astype(int)
     across = x * columns + shift * row
@@ -112,12 +114,12 @@ def _rows(
 
 
 def _paint(colour: np.ndarray | float) -> list[float]:
-    """A colour in 0..1 as OpenCV draws it."""
+    """Converts a colour in 0..1 to the 0..255 list that OpenCV's drawing functions take."""
     return (np.broadcast_to(colour, 3) * 255).tolist()
 
 
 def _canvas(colour: np.ndarray | float, size: int = S) -> np.ndarray:
-    """An empty picture (size, size, 3) uint8."""
+    """Returns a uint8 image (size, size, 3) filled with `colour`."""
     return np.full((size, size, 3), _paint(colour), np.uint8)
 
 
@@ -136,7 +138,7 @@ def _motif(rng: Rng) -> np.ndarray:
 
 
 def _plaid(rng: Rng, crossed: bool) -> np.ndarray:
-    """Stripes, or two sets of them woven (S, S, 3)."""
+    """Returns stripes (S, S, 3), or a plaid of two perpendicular sets if `crossed`."""
     line = np.ones((S, 3))
     for _ in range(int(rng.integers(2, 7))):
         start, width = rng.integers(0, S), rng.integers(4, S // 3)
@@ -236,13 +238,13 @@ def _dial(rng: Rng) -> np.ndarray:
 
 
 PICTURES = {"pack": _pack, "print": _scenery, "page": _page, "screen": _screen, "dial": _dial}
-# How much the colour changes over large and over small distances where a pattern has no more to it
+# Patterns that are only noise: {name: (large-scale, small-scale amplitude of the colour variation)}
 PLAIN = {"smooth": (0.03, 0), "stains": (0.16, 0), "plaster": (0.04, 0.015)}
 PLAIN |= {"concrete": (0.13, 0.06), "card": (0.05, 0.04)}
 
 
 def _factors(name: str, rng: Rng) -> tuple[np.ndarray, np.ndarray]:
-    """Factors of the colour, (S, S) or (S, S, 3), and height (S, S) of a pattern."""
+    """Returns a pattern's colour multipliers, (S, S) or (S, S, 3), and its height map (S, S)."""
     level = lambda noise: (0.5 + 0.17 * noise).clip(0, 1)
     fine = _noise(rng, 8, 0.8)
     cloud = _noise(rng, 1, 1.6)
@@ -324,7 +326,7 @@ def _factors(name: str, rng: Rng) -> tuple[np.ndarray, np.ndarray]:
 
 @cache
 def pattern(name: str) -> np.ndarray:
-    """The pattern of this name (module docstring), always the same."""
+    """Returns the pattern (S, S, 4) called `name`, deterministically. See the module docstring."""
     rng = np.random.default_rng(zlib.crc32(name.encode()))
     kind = name.rstrip("0123456789")
     if kind in PICTURES:
@@ -336,7 +338,7 @@ def pattern(name: str) -> np.ndarray:
 
 
 def photograph(path: Path) -> np.ndarray | None:
-    """A picture file as a pattern; None where it cannot be read."""
+    """Loads an image file as a pattern. Returns None if it cannot be decoded."""
     image = cv2.imdecode(np.fromfile(path, np.uint8), cv2.IMREAD_COLOR)
     if image is None:
         return None
@@ -370,48 +372,48 @@ MIRROR: Skin = "mirror", (0.85, 0.87, 0.86)
 
 
 def one(rng: Rng, colours: tuple[Vector, ...]) -> tuple[float, ...]:
-    """One of the colours, a little changed."""
+    """Returns a random one of `colours`, slightly jittered."""
     colour = np.array(colours[int(rng.integers(len(colours)))])
     changed = colour * rng.uniform(0.8, 1.2) * rng.uniform(0.93, 1.07, 3)
     return tuple(changed.clip(0, 0.9).tolist())
 
 
 def hue(rng: Rng) -> tuple[float, ...]:
-    """Any colour; most are not vivid."""
+    """Returns a random colour, usually of low saturation."""
     value, vivid = rng.uniform(0.03, 0.7), rng.beta(1.2, 1.8)
     return tuple((value * (1 - vivid + vivid * rng.uniform(0.1, 1.9, 3))).clip(0.01, 0.9).tolist())
 
 
 def wood(rng: Rng) -> Skin:
-    """Furniture: wood, now and then painted."""
+    """A random finish and colour for furniture: usually wood, sometimes paint."""
     if rng.random() < 0.72:
         return "wood", one(rng, WOODS)
     return "paint", one(rng, (WHITE, WHITE, BLACK, (0.4, 0.45, 0.45), (0.2, 0.3, 0.3)))
 
 
 def cloth(rng: Rng) -> Skin:
-    """Covers, curtains, cushions."""
+    """A random finish and colour for covers, curtains and cushions."""
     kinds = ("fabric", "fabric", "fabric", "plaid0", "plaid1", "stripes", "carpet")
     return str(rng.choice(kinds)), one(rng, CLOTHS)
 
 
 def seat(rng: Rng) -> Skin:
-    """Upholstery."""
+    """A random finish and colour for upholstery."""
     return str(rng.choice(["fabric", "fabric", "carpet", "leather"])), one(rng, CLOTHS)
 
 
 def metal(rng: Rng) -> Skin:
-    """Handles, legs, frames."""
+    """A random metal finish and colour for handles, legs and frames."""
     shades = ((0.7, 0.7, 0.68), (0.3, 0.3, 0.3), (0.75, 0.55, 0.25), (0.05, 0.05, 0.05))
     return str(rng.choice(["metal", "chrome"])), one(rng, shades)
 
 
 def glaze(rng: Rng) -> Skin:
-    """Crockery, toys, tins: smooth things of any colour."""
+    """A random smooth finish in any colour, for crockery, toys and tins."""
     return str(rng.choice(["gloss", "paint", "plastic"])), hue(rng)
 
 
 def pick(rng: Rng, name: str) -> Skin:
-    """One of the numbered finishes of a name, in its own colours: pack, print, page, screen."""
+    """Returns a random numbered variant of finish `name` (pack, print, page, screen), untinted."""
     count = sum(key.rstrip("0123456789") == name for key in FINISHES)
     return f"{name}{rng.integers(count)}", (1.0, 1.0, 1.0)

@@ -1,4 +1,4 @@
-"""Small things that lie about. Each is made by a function of a generator, about (0, 0)."""
+"""Small clutter objects. Each function takes a random generator and builds one around (0, 0)."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -15,7 +15,7 @@ Maker = Callable[[Rng], list[Part]]
 
 @dataclass
 class Top:
-    """A level place for things: its corners (x, y), height and the free height above it."""
+    """A horizontal surface for objects: its (x, y) corners, height `z` and clearance `room`."""
 
     low: Vector
     high: Vector
@@ -25,14 +25,14 @@ class Top:
 
 @dataclass
 class Piece:
-    """A piece of furniture: its back at y = 0, its front towards +y, x about 0."""
+    """A piece of furniture, centred on x = 0, with its back at y = 0 and its front facing +y."""
 
     parts: list[Part]
     tops: list[Top] = field(default_factory=list)
 
 
 def extent(parts: list[Part]) -> tuple[np.ndarray, np.ndarray]:
-    """Lowest and highest coordinates (3,) of a thing."""
+    """Returns the (min, max) corners of the bounding box of `parts`, each (3,)."""
     low = np.min([part.points.min(0) for part in parts], 0)
     return low, np.max([part.points.max(0) for part in parts], 0)
 
@@ -131,7 +131,7 @@ def tin(rng: Rng) -> list[Part]:
     r, h = rng.uniform(0.03, 0.055), rng.uniform(0.05, 0.16)
     lid = [(r, h), (r, h + 0.003), (0.9 * r, h + 0.001), (0, h + 0.001)]
     sides = turned([(0, 0), (r, 0), (r, h)], pick(rng, "pack"))
-    sides[0].uv = sides[0].uv / [2 * np.pi * r, h]  # the print goes round once
+    sides[0].uv = sides[0].uv / [2 * np.pi * r, h]  # the label wraps around once
     return sides + turned(lid, ("metal", (0.7,) * 3))
 
 
@@ -222,7 +222,7 @@ def bear(rng: Rng) -> list[Part]:
     s, fur = rng.uniform(0.12, 0.4), ("carpet", hue(rng))
     parts = lump((0.55 * s, 0.5 * s, 0.6 * s), fur)
     parts += lump((0.45 * s, 0.42 * s, 0.42 * s), fur, (0, 0, 0.5 * s))
-    # Size and place of an ear, a leg, an arm and an eye; shares of its size
+    # Ear, leg, arm and eye: (size, position, skin, cells), with lengths relative to the toy's size
     limbs = (
         ((0.16, 0.08, 0.16), (0.17, 0, 0.83), fur, 4),
         ((0.18, 0.42, 0.18), (0.2, 0.25, 0), fur, 5),
@@ -356,8 +356,10 @@ def spread(
     at: Vector = (0, 0, 0),
     turn: float = 0.0,
 ) -> list[tuple[list[Part], np.ndarray, float]]:
-    """Things that cover about `share` of a top and do not touch: (parts, place, turn) each. at,
-    turn: where what the top belongs to stands.
+    """Scatters objects without overlap until they cover about the fraction `share` of `top`.
+
+    at, turn: position and rotation about z of the furniture that `top` belongs to.
+    Returns (parts, position, rotation) for each object.
     """
     low, high = np.array(top.low), np.array(top.high)
     taken: list[tuple[np.ndarray, float]] = []

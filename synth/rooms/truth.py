@@ -1,6 +1,6 @@
-"""What a camera sees, exactly: rays through any places of the image against all triangles.
+"""Exact ground truth, by casting rays through arbitrary image positions against all triangles.
 
-Colours come from Blender; depth, normals, numbers, tracks and visibility come from here, in
+Colours come from Blender. Depth, normals, body ids, tracks and visibility are computed here, in
 float64, from the same meshes. Nothing here needs Blender.
 """
 
@@ -22,7 +22,7 @@ class Triangles:
 
 
 def triangles_at(bodies: list[Body], time: float, leaves: int = 1) -> Triangles:
-    """The scene at a time; with one of `leaves` loose leaves only, for a quick look."""
+    """Returns the world triangles at `time`. For speed, keeps only 1 in `leaves` leaf triangles."""
     corners, numbers = [], []
     for number, body in enumerate(bodies):
         rotation, position = body.pose(time)
@@ -34,13 +34,15 @@ def triangles_at(bodies: list[Body], time: float, leaves: int = 1) -> Triangles:
 
 
 def frame(scene: Triangles, camera: Camera) -> dict:
-    """The truth at pixel centres, with the names and types of scene.render, without colours."""
+    """Returns the ground truth at pixel centres, in the format of scene.render without colours."""
     return truth_of(camera, *look(scene, camera, pixel_centres(camera)))
 
 
 def look(scene: Triangles, camera: Camera, uv: np.ndarray) -> tuple[np.ndarray, ...]:
-    """What a camera sees at places (N, 2): z-depth (N,), world points and normals (N, 3), and the
-    number of the body (N,), from 1. The sky: inf, nan, 0 and 0.
+    """Casts rays through the image positions `uv` (N, 2).
+
+    Returns z-depth (N,), world points (N, 3), normals (N, 3) and 1-based body ids (N,). For the sky
+    these are inf, nan, 0 and 0.
     """
     which, depth, _ = first_hits(scene.corners, camera, uv)
     hit = which >= 0

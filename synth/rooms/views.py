@@ -1,4 +1,4 @@
-"""Where cameras stand and how they move, and things that move before them."""
+"""Camera placement, camera paths, and moving foreground objects."""
 
 from collections.abc import Callable
 
@@ -10,12 +10,12 @@ from synth.rooms.shapes import Rng
 from synth.rooms.truth import Triangles, first_hits
 from synth.scene import Body, Camera, look_at, pixel_centres, turn
 
-COARSE = (16, 12)  # rays a row and a column that judge a view
+COARSE = (16, 12)  # (width, height) of the ray grid used to score a view
 Pose = Callable[[np.ndarray], Camera]  # cam_to_world -> camera
 
 
 def glance(scene: Triangles, camera: Camera) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """Depth (N,), body (N,) (-1: sky) and direction (N, 3) of a few rays of a view."""
+    """Casts the COARSE ray grid. Returns depth (N,), body (N,; -1 for sky) and direction (N, 3)."""
     x, y = COARSE[0] / camera.width, COARSE[1] / camera.height
     numbers = (camera.fx * x, camera.fy * y, camera.cx * x, camera.cy * y)
     small = Camera(*COARSE, *numbers, camera.cam_to_world)
@@ -25,7 +25,10 @@ def glance(scene: Triangles, camera: Camera) -> tuple[np.ndarray, np.ndarray, np
 
 
 def worth(depth: np.ndarray, body: np.ndarray, near: float) -> float:
-    """How much a view shows: several things at several depths, nothing too near. Below 0: none."""
+    """Scores a view by its variety of bodies and depths.
+
+    Returns -1 if the view is mostly sky or anything is closer than `near`.
+    """
     known = np.isfinite(depth)
     if known.mean() < 0.35 or depth.min() < near:
         return -1.0
@@ -36,12 +39,12 @@ def worth(depth: np.ndarray, body: np.ndarray, near: float) -> float:
 
 
 def find(rng: Rng, setting: Setting, scene: Triangles, camera: Pose) -> Camera:
-    """A camera with a good view: the best of 6, or the first good one after them."""
+    """Returns the best of 6 random views. If none is acceptable, tries up to 60 until one is."""
     best, chosen = -2.0, None
     small = [b for b in setting.bodies if 0.05 < np.ptp(b.parts[0].points, 0).max() < 1.2]
     for number in range(60):
         close = small and rng.random() < 0.4
-        if close:  # a thing from near
+        if close:  # close-up of a small object
             target = small[int(rng.integers(len(small)))].start + [0, 0, 0.08]
             way = rng.normal(size=3) * [1, 1, 0.25] + [0, 0, 0.45]
             eye = target + way / np.linalg.norm(way) * rng.uniform(0.4, 1.5)
@@ -71,9 +74,11 @@ def walk(
     drift: float = 0.12,
     askew: float = 0.0,
 ) -> list[Camera]:
-    """Cameras along a smooth path, all of which see at least a third of what the first one sees.
-    Shares of the depth: `reach`, the length of the path; `drift`, how far the place moves at which
-    the camera looks. askew: how far it is turned around its axis, in radians.
+    """Returns cameras on a smooth path, each seeing at least a third of what the first one sees.
+
+    reach: length of the path, as a fraction of the median depth.
+    drift: how far the look-at point moves, as a fraction of the median depth.
+    askew: standard deviation of the camera's roll, in radians.
     """
     first = find(rng, setting, scene, camera)
     start, forward = first.cam_to_world[:3, 3], first.cam_to_world[:3, 2]
@@ -99,7 +104,7 @@ def walk(
 
 
 def _goes_on(scene: Triangles, camera: Camera, shown: np.ndarray, near: float) -> bool:
-    """Whether a view is free and sees enough of the points (N, 3)."""
+    """Whether `camera` sees over a third of the points `shown` (N, 3), with nothing too close."""
     depth = glance(scene, camera)[0]
     uv, z = camera.project(shown)
     inside = camera.shows(uv, z)
@@ -113,7 +118,7 @@ MOVERS += (things.package, things.vase, things.bowl, things.mug, things.bottle)
 
 
 def movers(rng: Rng, camera: Camera, scene: Triangles) -> list[Body]:
-    """Things that fly, tumble, slide and swing before the camera over time 0..1."""
+    """Returns objects that fly, tumble, slide and swing in front of `camera` during time 0..1."""
     depth, _, direction = glance(scene, camera)
     depth = depth.clip(0, 12)
     out = []
@@ -125,7 +130,7 @@ def movers(rng: Rng, camera: Camera, scene: Triangles) -> list[Body]:
         middle = (low + high) / 2
         for part in parts:
             part.points = part.points - middle
-        ray = int(rng.integers(len(depth)))  # between the camera and what it sees there
+        ray = int(rng.integers(len(depth)))  # place the object on this ray, in front of the scene
         away = max(rng.uniform(0.35, 0.8) * depth[ray], 1.5 * float(np.linalg.norm(high - low)))
         body = Body(parts, camera.cam_to_world[:3, 3] + away * direction[ray])
         axis = rng.normal(size=3)
