@@ -109,6 +109,8 @@ LOSS = {
 }
 IMAGES = (".png", ".jpg", ".jpeg", ".webp")
 MAX_SKIPS = 20  # stop the run after this many consecutive non-finite steps
+# With --init, these arguments come from the weights, or else from the constructor's defaults
+_SIZES = "input_size embed_dim num_layers memory_size".split()
 
 
 # ------------------------------------------------------------------------ training loop
@@ -131,7 +133,7 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
         start = saved.get("step", 0)
         log = _LossLog(args.out, start, rank)
     model.to(device).train()
-    _print_summary(model, recipe, world_size, device)
+    _print_summary(model, recipe, choose_recipe(args, {}), world_size, device)
 
     optimizer = build_optimizer(model, recipe)
     scaler = torch.GradScaler(device.type, enabled=amp_dtype(device) == torch.float16)
@@ -302,7 +304,7 @@ class Samples(Dataset):
     def __len__(self) -> int:
         return len(self.folders)
 
-    def __getitem__(self, index: int) -> dict[str, np.ndarray]:
+    def __getitem__(self, index: int) -> dict[str, np.ndarray]:  # training calls `load`, not this
         return self.load(index, np.random.default_rng())
 
     def usable(self, index: int) -> Path:
@@ -530,7 +532,8 @@ def initial_model(recipe: Recipe) -> tuple[LBM, Recipe]:
     recipe = recipe | {"resnet18": None, "whole_frame": True}
     if config:  # a checkpoint of this project, which may store inference settings
         recipe = recipe | {"inference": read_file(path).get("inference", {})}
-        arguments = known_arguments(LBM, config)
+        added = {key: value for key, value in recipe["model"].items() if key not in _SIZES}
+        arguments = added | known_arguments(LBM, config)
         recipe = recipe | {"model": arguments | {"msda": "auto"}}  # saved kernel may be missing
     model = build_model(recipe)
     for name in weights:
@@ -583,7 +586,8 @@ def choose_recipe(args: argparse.Namespace, saved: dict[str, Any]) -> Recipe:
         if key in stored and options.get(key, stored[key]) != stored[key]:
             fault = f"contains a run with {key}={stored[key]}"
             raise ValueError(f"{args.out} {fault}: use the same value, or choose another OUT")
-    return recipe | _ADDED | stored | {"steps": recipe["steps"]} | options
+    editable = "steps", "workers", "log_every", "save_every"
+    return recipe | _ADDED | stored | {key: recipe[key] for key in editable} | options
 
 
 def start_process() -> tuple[int, int, torch.device]:
@@ -726,10 +730,16 @@ def _print_device(device: torch.device, world_size: int) -> None:
     _print(f"device: {device.type}, {amp_dtype(device) or torch.float32}, {processes}")
 
 
-def _print_summary(model: nn.Module, recipe: Recipe, world_size: int, device: torch.device) -> None:
+def _print_summary(
+    model: nn.Module, recipe: Recipe, written: Recipe, world_size: int, device: torch.device
+) -> None:
     total = sum(parameter.numel() for parameter in model.parameters())
     trainable = sum(p.numel() for p in model.parameters() if p.requires_grad)
     _print(f"recipe: {recipe}")
+    wanted, used = written["model"] | written, recipe["model"] | recipe
+    del wanted["resnet18"]  # "starting from ..." has shown whether it is used
+    if names := [key for key in wanted if not np.array_equal(wanted[key], used.get(key))]:
+        _print(f"note: set by the checkpoint or by `init`, not plain.py: {', '.join(names)}")
     _print(f"clips per step: {recipe['batch_size'] * recipe['accumulation'] * world_size}")
     _print(f"parameters: {trainable / 1e6:.1f} M trained, {(total - trainable) / 1e6:.1f} M frozen")
     _print(describe_kernel(recipe["model"].get("msda", "auto"), device))

@@ -139,6 +139,9 @@ VERSION_2: Recipe = {
 # Number of "patches" levels with a local loss, by label type: fewer for less accurate depth
 PATCH_LEVELS = {"synthetic": 3, "sfm": 2, "lidar": 1}
 MAX_SKIPS = 20  # stop the run after this many consecutive non-finite steps
+# With --init, these arguments come from the weights, or else from the constructor's defaults
+_SIZES = "encoder encoder_options intermediate_layers dim_proj dim_upsample num_res_blocks".split()
+_SIZES += "dim_times_res_block_hidden remap_output num_tokens_range".split()
 
 
 # ------------------------------------------------------------------------ training loop
@@ -161,7 +164,7 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
         log = _LossLog(args.out, start, rank)
     model.to(device).train()
     teacher = _teacher(model, recipe, saved)
-    _print_summary(model, recipe, world_size)
+    _print_summary(model, recipe, choose_recipe(args, {}), world_size)
 
     optimizer = build_optimizer(model, recipe)
     scaler = torch.GradScaler(device.type, enabled=amp_dtype(device) == torch.float16)
@@ -411,7 +414,7 @@ class Samples(Dataset):
     def __len__(self) -> int:
         return len(self.folders)
 
-    def __getitem__(self, index: int) -> dict[str, np.ndarray]:
+    def __getitem__(self, index: int) -> dict[str, np.ndarray]:  # training calls `load`, not this
         return self.load(index, np.random.default_rng(), self.size)
 
     def aspect(self, index: int) -> float:
@@ -601,6 +604,7 @@ def initial_model(recipe: Recipe) -> tuple[MoGe, Recipe]:
 
     if config or "image_mean" in weights:  # a whole MoGe
         network, arguments = kind_and_arguments(config or recipe["model"])
+        arguments = {k: v for k, v in recipe["model"].items() if k not in _SIZES} | arguments
         if "refiner" in arguments.keys() - known_arguments(network, arguments).keys():
             raise ValueError(f"{recipe['init']} is MoGe-3, which is not supported: use MoGe-2")
         recipe = recipe | {"model": known_arguments(network, arguments), "whole_frame": True}
@@ -696,7 +700,8 @@ def choose_recipe(args: argparse.Namespace, saved: dict[str, Any]) -> Recipe:
             fault = f"contains a run with {key}={stored[key]}"
             raise ValueError(f"{args.out} {fault}: use the same value, or choose another OUT")
     steps = _EARLIER_STEPS if stored["steps"] == _EARLIER_STEPS else recipe["steps"]
-    return recipe | _ADDED | stored | {"steps": steps} | options
+    edits = {key: recipe[key] for key in ("checkpointing", "workers", "log_every", "save_every")}
+    return recipe | _ADDED | stored | edits | {"steps": steps} | options
 
 
 def start_process() -> tuple[int, int, torch.device]:
@@ -846,10 +851,15 @@ def _print_device(device: torch.device, world_size: int) -> None:
     _print(f"device: {device.type}, {amp_dtype(device) or torch.float32}, {processes}")
 
 
-def _print_summary(model: nn.Module, recipe: Recipe, world_size: int) -> None:
+def _print_summary(model: nn.Module, recipe: Recipe, written: Recipe, world_size: int) -> None:
     total = sum(parameter.numel() for parameter in model.parameters())
     trainable = sum(p.numel() for p in model.parameters() if p.requires_grad)
     _print(f"recipe: {recipe}")
+    wanted, used = written["model"] | written, recipe["model"] | recipe
+    if wanted["preserve"] is None:  # asks for the automatic choice
+        del wanted["preserve"]
+    if names := [key for key in wanted if not np.array_equal(wanted[key], used.get(key))]:
+        _print(f"note: set by the checkpoint or by `init`, not plain.py: {', '.join(names)}")
     _print(f"images per step: {recipe['batch_size'] * recipe['accumulation'] * world_size}")
     _print(f"parameters: {trainable / 1e6:.1f} M trained, {(total - trainable) / 1e6:.1f} M frozen")
     if recipe["preserve"]:

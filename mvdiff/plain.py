@@ -132,6 +132,9 @@ TINY: Recipe = PUBLISHED | {
 }
 TINY_PARTS = Path(__file__).parent / "tiny"
 MAX_SKIPS = 20  # stop the run after this many consecutive non-finite steps
+# With --init, these arguments come from the weights, or else from the constructor's defaults
+_SIZES = "in_channels out_channels block_out_channels cross_attention_dim".split()
+_SIZES += "cd_attention_mid sample_size".split()
 
 
 # ------------------------------------------------------------------------ training loop
@@ -160,7 +163,7 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
             write_pipeline(args.out, frozen, configs, recipe)
     model.to(device).train()
     frozen.to(device).cast(amp_dtype(device))
-    _print_summary(model, recipe, world_size)
+    _print_summary(model, recipe, choose_recipe(args, {}), world_size)
 
     optimizer = build_optimizer(model, recipe)
     scaler = torch.GradScaler(device.type, enabled=amp_dtype(device) == torch.float16)
@@ -359,7 +362,7 @@ class Samples(Dataset):
     def __len__(self) -> int:
         return len(self.folders)
 
-    def __getitem__(self, index: int) -> dict[str, np.ndarray]:
+    def __getitem__(self, index: int) -> dict[str, np.ndarray]:  # training calls `load`, not this
         return self.load(index, np.random.default_rng(), DOMAINS)
 
     def suffix(self, folder: Path) -> str:
@@ -492,7 +495,8 @@ def initial_model(recipe: Recipe) -> tuple[UNet, Recipe]:
         return build_model(recipe), recipe
     weights = read_part(recipe["init"], "unet")
     config = read_config(recipe["init"], "unet")
-    arguments = arguments_of(UNet, config, "unet")
+    added = {key: value for key, value in recipe["model"].items() if key not in _SIZES}
+    arguments = added | arguments_of(UNet, config, "unet")
     if arguments.get("num_views", len(VIEWS)) != len(VIEWS):
         raise ValueError(f"{recipe['init']} is not a six-view model: use train.py")
     if recipe["stage"] == 2:
@@ -610,7 +614,8 @@ def choose_recipe(args: argparse.Namespace, saved: dict[str, Any]) -> Recipe:
         if key in stored and options.get(key, stored[key]) != stored[key]:
             fault = f"contains a run with {key}={stored[key]}"
             raise ValueError(f"{args.out} {fault}: use the same value, or choose another OUT")
-    return recipe | stored | {"steps": recipe["steps"]} | options
+    editable = "steps", "checkpointing", "workers", "log_every", "save_every"
+    return recipe | stored | {key: recipe[key] for key in editable} | options
 
 
 def start_process() -> tuple[int, int, torch.device]:
@@ -762,10 +767,13 @@ def _print_device(device: torch.device, world_size: int) -> None:
     _print(f"device: {device.type}, {amp_dtype(device) or torch.float32}, {processes}")
 
 
-def _print_summary(model: nn.Module, recipe: Recipe, world_size: int) -> None:
+def _print_summary(model: nn.Module, recipe: Recipe, written: Recipe, world_size: int) -> None:
     total = sum(parameter.numel() for parameter in model.parameters())
     trainable = sum(p.numel() for p in model.parameters() if p.requires_grad)
     _print(f"recipe: {recipe}")
+    wanted, used = written["model"] | written, recipe["model"] | recipe
+    if names := [key for key in wanted if not np.array_equal(wanted[key], used.get(key))]:
+        _print(f"note: set by the checkpoint or by `init`, not plain.py: {', '.join(names)}")
     _print(f"objects per step: {recipe['batch_size'] * recipe['accumulation'] * world_size}")
     _print(f"parameters: {trainable / 1e6:.1f} M trained, {(total - trainable) / 1e6:.1f} M frozen")
 

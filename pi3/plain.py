@@ -129,6 +129,9 @@ LOSS = {
 }
 IMAGES = (".png", ".jpg", ".jpeg", ".webp")
 MAX_SKIPS = 20  # stop the run after this many consecutive non-finite steps
+# With --init, these arguments come from the weights, or else from the constructor's defaults
+_SIZES = "enc_dim enc_depth enc_heads pos_img_size dec_dim dec_depth dec_heads".split()
+_SIZES += "head_dim head_depth head_heads point_out camera_dim".split()
 _FAR = 1000  # recentre on the first camera if it is farther out: float32 rounds UTM to 0.5 m
 
 
@@ -151,7 +154,7 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
         start = saved.get("step", 0)
         log = _LossLog(args.out, start, rank)
     model.to(device).train()
-    _print_summary(model, recipe, world_size)
+    _print_summary(model, recipe, choose_recipe(args, {}), world_size)
 
     optimizer = build_optimizer(model, recipe)
     scaler = torch.GradScaler(device.type, enabled=amp_dtype(device) == torch.float16)
@@ -350,7 +353,7 @@ class Samples(Dataset):
     def __len__(self) -> int:
         return len(self.folders)
 
-    def __getitem__(self, index: int) -> dict[str, Tensor]:
+    def __getitem__(self, index: int) -> dict[str, Tensor]:  # training calls `load`, not this
         return self.load(index, np.random.default_rng(), self.views)
 
     def accepts(self, file: Path) -> bool:
@@ -638,7 +641,8 @@ def initial_model(recipe: Recipe) -> tuple[Pi3, Recipe]:
     # Full Pi3 weights. Drop the confidence head: it is trained last (stage 3), on the final network
     recipe = recipe | {"whole_frame": True}
     if config:
-        recipe = recipe | {"model": known_arguments(Pi3, config) | {"train_conf": False}}
+        added = {key: value for key, value in recipe["model"].items() if key not in _SIZES}
+        recipe = recipe | {"model": added | known_arguments(Pi3, config) | {"train_conf": False}}
         stored = read_file(path).get("inference", {})  # settings for infer.py
         if inference := {key: stored[key] for key in ("refine", "edge") if key in stored}:
             recipe = recipe | {"inference": inference}
@@ -687,7 +691,8 @@ def choose_recipe(args: argparse.Namespace, saved: dict[str, Any]) -> Recipe:
         if key in stored and options.get(key, stored[key]) != stored[key]:
             fault = f"contains a run with {key}={stored[key]}"
             raise ValueError(f"{args.out} {fault}: use the same value, or choose another OUT")
-    return recipe | _ADDED | stored | {"steps": recipe["steps"]} | options
+    editable = "steps", "checkpointing", "workers", "log_every", "save_every"
+    return recipe | _ADDED | stored | {key: recipe[key] for key in editable} | options
 
 
 def start_process() -> tuple[int, int, torch.device]:
@@ -829,10 +834,13 @@ def _print_device(device: torch.device, world_size: int) -> None:
     _print(f"device: {device.type}, {amp_dtype(device) or torch.float32}, {processes}")
 
 
-def _print_summary(model: nn.Module, recipe: Recipe, world_size: int) -> None:
+def _print_summary(model: nn.Module, recipe: Recipe, written: Recipe, world_size: int) -> None:
     total = sum(parameter.numel() for parameter in model.parameters())
     trainable = sum(p.numel() for p in model.parameters() if p.requires_grad)
     _print(f"recipe: {recipe}")
+    wanted, used = written["model"] | written, recipe["model"] | recipe
+    if names := [key for key in wanted if not np.array_equal(wanted[key], used.get(key))]:
+        _print(f"note: set by the checkpoint or by `init`, not plain.py: {', '.join(names)}")
     _print(f"images per step: {recipe['batch_size'] * recipe['accumulation'] * world_size}")
     _print(f"parameters: {trainable / 1e6:.1f} M trained, {(total - trainable) / 1e6:.1f} M frozen")
 

@@ -110,6 +110,8 @@ TINY: Recipe = PUBLISHED | {
 }
 IMAGES = (".png", ".jpg", ".jpeg", ".webp")
 MAX_SKIPS = 20  # stop the run after this many consecutive non-finite steps
+# With --init, these arguments come from the weights, or else from the constructor's defaults
+_SIZES = "vit_size max_disp hidden_dims n_gru_layers volume_dim cnn_dims cnn_depths".split()
 
 
 # ------------------------------------------------------------------------ training loop
@@ -132,7 +134,7 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
     model.to(device).train()
     if world_size > 1 and device.type == "cuda":
         model = nn.SyncBatchNorm.convert_sync_batchnorm(model)
-    _print_summary(model, recipe, world_size)
+    _print_summary(model, recipe, choose_recipe(args, {}), world_size)
 
     optimizer = build_optimizer(model, recipe)
     scaler = torch.GradScaler(device.type, enabled=amp_dtype(device) == torch.float16)
@@ -327,7 +329,7 @@ class Samples(Dataset):
     def __len__(self) -> int:
         return len(self.files)
 
-    def __getitem__(self, index: int) -> dict[str, np.ndarray]:
+    def __getitem__(self, index: int) -> dict[str, np.ndarray]:  # training calls `load`, not this
         return self.load(index, np.random.default_rng())
 
     def load(self, index: int, rng: np.random.Generator) -> dict[str, np.ndarray]:
@@ -472,7 +474,8 @@ def initial_model(recipe: Recipe) -> tuple[FoundationStereo, Recipe]:
             if not config and path.with_name("cfg.yaml").is_file():  # as published
                 config = yaml.safe_load(path.with_name("cfg.yaml").read_bytes())
             arguments = known_arguments(FoundationStereo, config) or recipe["model"]
-            arguments = arguments | {"vit_size": vit_size_of(weights)}
+            added = {key: value for key, value in recipe["model"].items() if key not in _SIZES}
+            arguments = added | arguments | {"vit_size": vit_size_of(weights)}
             recipe = recipe | {"model": arguments, "cnn_checkpoint": None, "freeze_bn": True}
             model = build_model(recipe)
             load_weights(model, weights, path)
@@ -549,7 +552,8 @@ def choose_recipe(args: argparse.Namespace, saved: dict[str, Any]) -> Recipe:
         if key in stored and options.get(key, stored[key]) != stored[key]:
             fault = f"contains a run with {key}={stored[key]}"
             raise ValueError(f"{args.out} {fault}: use the same value, or choose another OUT")
-    return recipe | stored | {"steps": recipe["steps"]} | options
+    editable = "steps", "checkpointing", "workers", "log_every", "save_every"
+    return recipe | stored | {key: recipe[key] for key in editable} | options
 
 
 def start_process() -> tuple[int, int, torch.device]:
@@ -716,10 +720,13 @@ def _print_device(device: torch.device, world_size: int) -> None:
     _print(f"device: {device.type}, {amp_dtype(device) or torch.float32}, {processes}")
 
 
-def _print_summary(model: nn.Module, recipe: Recipe, world_size: int) -> None:
+def _print_summary(model: nn.Module, recipe: Recipe, written: Recipe, world_size: int) -> None:
     total = sum(parameter.numel() for parameter in model.parameters())
     trainable = sum(p.numel() for p in model.parameters() if p.requires_grad)
     _print(f"recipe: {recipe}")
+    wanted, used = written["model"] | written, recipe["model"] | recipe
+    if names := [key for key in wanted if not np.array_equal(wanted[key], used.get(key))]:
+        _print(f"note: set by the checkpoint or by `init`, not plain.py: {', '.join(names)}")
     _print(f"pairs per step: {recipe['batch_size'] * recipe['accumulation'] * world_size}")
     _print(f"parameters: {trainable / 1e6:.1f} M trained, {(total - trainable) / 1e6:.1f} M frozen")
 

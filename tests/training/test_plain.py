@@ -1194,3 +1194,55 @@ def test_images_of_samples(files, own):
     sample = PLAIN["mvdiff"].Samples(root, 32)[0]
     np.testing.assert_allclose(sample["pictures"], expected["targets"][0], atol=1e-5)
     np.testing.assert_allclose(sample["condition"], expected["condition"][0], atol=1e-5)
+
+
+# ------------------------------------------------------------------------------ edited recipes
+
+
+def replaced(output: str) -> list[str]:
+    """The entries that a run says it has not taken from the file."""
+    return re.findall(r"\w+", "".join(re.findall(r"^note: .* plain.py: (.*)", output, re.M)))
+
+
+def test_a_resumed_run_takes_or_names_each_edit(system, data, out, tmp_path):
+    copied = shutil.copytree(out, tmp_path / "out")
+    words = data, copied, "--tiny", "--steps", 2, "--seed", 3
+    automatic = ["encoder_lr_scale"] if system == "moge" else []  # 1 without pretrained weights
+    assert replaced(train(system, *words).output) == automatic
+    taken = {"workers": 1, "log_every": 7, "save_every": 9}
+    taken |= {"checkpointing": True} if "checkpointing" in narrow(system) else {}
+    edited = narrow(system) | taken | {"lr": 0.5, "grad_clip": 7.0}
+    edited["model"] = edited["model"] | {"my_head": True}
+    with mock.patch(f"{__name__}.narrow", return_value=edited):
+        output = train(system, *words).output
+    assert set(replaced(output)) == {"grad_clip", "lr", "model", "my_head", *automatic}
+    used = ast.literal_eval(re.search("^recipe: (.*)", output, re.M)[1])
+    assert used == load(out)["recipe"] | taken
+
+
+SIZE = {"lbm": "embed_dim", "stereo": "max_disp", "moge": "dim_proj", "pi3": "dec_depth"}
+SIZE["mvdiff"] = "cross_attention_dim"
+NEW_ARGUMENT = {
+    "lbm": {"visibility_threshold": 0.3},
+    "stereo": {"legacy_head_attention": True},
+    "moge": {"mask_threshold": 0.3},
+    "pi3": {"rope_angles": "activation"},
+    "mvdiff": {"norm_eps": 1e-4},
+}
+
+
+def test_init_keeps_a_new_argument_and_names_a_replaced_one(system, data, out, tmp_path):
+    edited = narrow(system)
+    edited["model"] = edited["model"] | NEW_ARGUMENT[system] | {SIZE[system]: 128}
+    with mock.patch(f"{__name__}.narrow", return_value=edited):
+        output = train(system, data, tmp_path, "--tiny", "--steps", 0, "--init", out).output
+    used = ast.literal_eval(re.search("^recipe: (.*)", output, re.M)[1])["model"]
+    assert NEW_ARGUMENT[system].items() <= used.items()
+    assert used[SIZE[system]] == narrow(system)["model"][SIZE[system]]
+    assert SIZE[system] in replaced(output) and not NEW_ARGUMENT[system].keys() & replaced(output)
+
+
+@pytest.mark.parametrize("recipe", ["TINY", "PUBLISHED"])
+def test_no_size_of_the_recipe_reaches_weights_that_leave_it_at_its_default(system, recipe):
+    """Stored arguments are sparse: what they omit has the constructor's default."""
+    assert getattr(PLAIN[system], recipe)["model"].keys() <= set(PLAIN[system]._SIZES)
