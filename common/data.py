@@ -113,6 +113,13 @@ def describe(step: int, micro_batches: list[dict]) -> str:
     return f"step {step}, samples {', '.join(dict.fromkeys(names))}" if names else f"step {step}"
 
 
+def has_unit_range(batch: dict) -> bool:
+    """Whether a batch has float images (..., H, W, 3) in 0..1. Ignores tensors on a GPU."""
+    images = filter(torch.is_tensor, map(batch.get, ("video", "left_image", "image", "images")))
+    floats = [it for it in images if it.is_cpu and it.is_floating_point() and it.shape[-1] == 3]
+    return any(0 < it.max() <= 1 for it in floats)
+
+
 def sample_names(batch: dict) -> list[str]:
     """Where the samples of a batch are on disk, if their data set says so."""
     for key in ("path", "name", "sequence"):

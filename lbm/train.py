@@ -83,6 +83,8 @@ def main() -> None:
 
     # Optimizer
     state = build_state(model.to(device), cfg, log)  # also sets TF32, by `allow_tf32`
+    for group in state.optimizer.param_groups:  # a PyTorch scheduler starts from "lr"
+        group["lr"] = group["base_lr"] = cfg.lr * group["factor"]
     state.extra = {}  # also saved and resumed: your scheduler, second network or optimizer
     _warn_of_options(state, cfg)
     rate = lambda step: rate_at(step, total_steps, cfg.lr)

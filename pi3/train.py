@@ -213,7 +213,7 @@ def build_optimizer(model: nn.Module, cfg) -> torch.optim.Optimizer:
         if parameter.requires_grad:
             in_encoder, decays = name.startswith("encoder."), parameter.ndim > 1
             group = {"params": [], "name": "encoder" if in_encoder else ""}
-            group["base_lr"] = cfg.encoder_lr if in_encoder else cfg.lr
+            group["lr"] = group["base_lr"] = cfg.encoder_lr if in_encoder else cfg.lr
             group["weight_decay"] = cfg.weight_decay if decays else 0.0
             groups.setdefault((in_encoder, decays), group)["params"].append(parameter)
     return torch.optim.AdamW(groups.values(), lr=cfg.lr, betas=tuple(cfg.betas), fused=True)

@@ -68,6 +68,8 @@ def protect_outputs(state: TrainState, cfg: Config, run: Run, step: int) -> list
 
     Returns name patterns of the heads that are allowed to get no gradient, for `UnusedHeads`.
     """
+    if state.teacher is not None:
+        raise ValueError("state.teacher is reserved: keep your own teacher in a local variable")
     state.protected = run.protected_outputs if cfg.preserve is None else []
     describe_preserved(cfg, state)
     state.teacher = open_teacher(cfg, state, run.checkpoints, step, run.resumed_folder)

@@ -2,16 +2,17 @@
 effect is looked for.
 """
 
+import json
 import re
 import shlex
 import shutil
 import subprocess
 
 import pytest
-from edits import Edited, same_state
+from edits import Edited, oversights, same_state
 from repetitions import one_of, repetition
 from runs import ROOT, checkpoint, difference, metrics, readme_commands, run, script
-from systems import SYSTEMS, tiny_data
+from systems import NAMES, SYSTEMS, tiny_data
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 from common.images import read_image
@@ -22,7 +23,7 @@ pytestmark = pytest.mark.expensive
 SECTIONS = dict(
     part.split("\n", 1) for part in (ROOT / "docs/changing.md").read_text().split("\n## ")[1:]
 )
-EDIT = re.compile(r"In `([^`]+)`:\n|```diff\n(.*?)```", re.DOTALL)
+EDIT = re.compile(r"In ((?:`[^`]+`(?: and )?)+):\n|```diff\n(.*?)```", re.DOTALL)
 CHANGE_OF_PLAIN = "A loss term and a schedule in plain.py"
 CHANGES_OF_LBM = (
     "A loss term",
@@ -41,12 +42,19 @@ FURTHER_INPUT = "Sparse depth as an extra input"
 DEPTH_ERROR = "val/depth_scale_invariant.rel"
 
 
-def apply(title: str, project) -> None:
-    """Make the edits of a section in the copy; what they replace must stand there once."""
+def apply(title: str, project, folder: str = "lbm") -> None:
+    """Make the edits of a section in the copy; what they replace must stand there once.
+
+    folder: the one whose loop is edited.
+    """
     path = None
-    for name, diff in EDIT.findall((SECTIONS | EDITS_OF_LOOP)[title]):
-        if name:
-            path = project / name
+    for names, diff in EDIT.findall((SECTIONS | EDITS_OF_LOOP)[title]):
+        if names:
+            names = re.findall(r"`(.+?)`", names.replace("FOLDER", folder))
+            if title in (LOOP, *EDITS_OF_LOOP):
+                names = [name for name in names if name.startswith(f"{folder}/")]
+            path = project / names[0] if names else None
+        if not diff or not path:
             continue
         lines = diff.splitlines(keepends=True)
         old = "".join(line[1:] for line in lines if line[0] != "+")
@@ -160,7 +168,9 @@ def test_all_edits_apply_in_order_to_one_copy(tmp_path):
     (tmp_path / "my_data.py").write_text(source)
     for title in SECTIONS:
         apply(title, tmp_path)
-    for name in re.findall(r"In `(\S+\.py)`:", "".join(SECTIONS.values())):
+    for name in re.findall(
+        r"In `((?:lbm/|stereo/|moge/|my_)\S+\.py)`:", "".join(SECTIONS.values())
+    ):
         compile((tmp_path / name).read_text(), name, "exec")
 
 
@@ -236,6 +246,99 @@ def test_each_edit_of_the_loop_alone(title, ranks, tmp_path, tmp_path_factory):
 def test_an_own_data_loader_resumes_and_finishes(ranks, tmp_path, tmp_path_factory):
     workspace = stop_and_resume([OWN_LOADER], ranks, tmp_path, tmp_path_factory, workers=1)
     assert [row["loss/loss"] > 0 for row in metrics(workspace).values()] == 4 * [True]
+
+
+# Prints what reaches the network and the optimizer
+WATCH = """
+import json
+def watch(state, frozen=None):
+    def images(*arguments):
+        print("IMAGES", json.dumps([list(arguments[0].shape), float(arguments[0].max())]))
+    if frozen is None:
+        state.model.register_forward_pre_hook(lambda _, arguments: images(*arguments))
+    else:
+        encode = frozen.encode
+        frozen.encode = lambda **given: images(given["targets"]) or encode(**given)
+    def update(optimizer, *_):
+        print("RATES", json.dumps(sorted({group["lr"] for group in optimizer.param_groups})))
+        trained = [name for name, it in state.model.named_parameters() if it.grad is not None]
+        print("TRAINED", json.dumps(sorted({name.split(".")[0] for name in trained})))
+    state.optimizer.register_step_pre_hook(update)
+"""
+# Options that give two groups the learning rates 1e-3 and 1e-5
+TWO_RATES = {
+    "lbm": {"lr": 1e-3, "backbone_lr": 0.01},
+    "stereo": {"lr": 1e-3, "encoder_lr": 1e-5},
+    "moge": {"lr": 1e-3, "encoder_lr": 1e-5},
+    "pi3": {"lr": 1e-3, "encoder_lr": 1e-5},
+    "mvdiff": {"lr": 1e-3, "camera_lr": 0.01},
+}
+WHITE = {"lbm": 255, "stereo": 255, "moge": 1, "pi3": 1, "mvdiff": 1}  # for the network
+
+
+def watched(output: str, kind: str) -> list:
+    return [json.loads(it) for it in re.findall(rf"^{kind} (.*)", output, re.M)]
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_all_edits_of_the_loop_in_each_folder(name, tmp_path, tmp_path_factory):
+    trainer = Edited(name, tmp_path, tmp_path_factory)
+    for title in EDITS_OF_LOOP:
+        apply(title, tmp_path, name)
+    other = re.search(rf"`(\w+)` in {name}\b", EDITS_OF_LOOP[UNFREEZING])
+    part = other[1] if other else "backbone"
+    trainer.replace("if step < 1000:", "if step < 1:")
+    trainer.replace(r"state\.model\.backbone\.zero_grad", f"state.model.{part}.zero_grad()")
+    trainer.replace(r"unused\.parts\.pop", f"unused.parts.pop('{part}', None)")
+    trainer.define(WATCH)
+    trainer.before("while step <", f"watch(state, {'frozen' if name == 'mvdiff' else None})")
+    options = {"max_steps": 2, "accumulation": 2, "batch_size": 2} | TWO_RATES[name]
+    if name == "pi3":  # two samples of two views
+        options["batch_size"] = 4
+        trainer.before("batches = own_batches", "sets.train.views, sets.train.size = 2, (42, 28)")
+    if name in ("pi3", "mvdiff"):  # an even number of samples
+        trainer.data = trainer.system.pruned(trainer.data, tmp_path / "data", 4)
+    output = trainer.run("run", options)
+
+    shapes, brightest = zip(*watched(output, "IMAGES"), strict=True)
+    assert [shape[0] for shape in shapes] == [2, 2, 2, 2]
+    assert all(0.3 * WHITE[name] < value <= 1.001 * WHITE[name] for value in brightest)
+    rates = [pytest.approx([1e-5 * factor, 1e-3 * factor]) for factor in (1, 0.999)]
+    assert watched(output, "RATES") == rates
+    assert [part in trained for trained in watched(output, "TRAINED")] == [False, True]
+    assert all(row["train/critic_loss"] > 0 for row in metrics(tmp_path / "run").values())
+    assert not oversights(output) and "0..255" not in output
+    assert not re.search(f"WARNING.*{part}.* no gradient", output)
+
+
+def test_images_in_the_unit_range_get_a_warning(tmp_path, tmp_path_factory):
+    trainer = Edited("moge", tmp_path, tmp_path_factory)
+    apply(OWN_LOADER, tmp_path, "moge")
+    trainer.replace(r'batch\["image"\] = 255', 'batch["image"] = batch["image"].movedim(1, -1)')
+    assert trainer.run("run", {"max_steps": 2}).count("images in 0..1") == 1
+
+
+def test_a_teacher_in_the_reserved_field_is_refused(tmp_path, tmp_path_factory):
+    trainer = Edited("moge", tmp_path, tmp_path_factory)
+    trainer.before("step = run.restore(", "state.teacher = nn.Linear(1, 1).requires_grad_(False)")
+    assert "error: state.teacher is reserved" in trainer.run("run", code=2)
+
+
+@pytest.mark.parametrize("name", one_of(NAMES, "moge"))
+def test_an_added_parameter_group_with_the_named_keys_trains(name, tmp_path, tmp_path_factory):
+    keys = {"factor": 1} if name == "lbm" else {"base_lr": 1e-3}
+    keys |= {"entry": 0} if name in ("stereo", "moge") else {}
+    assert all(f"`{key}" in SECTIONS[LOOP] for key in keys)
+    trainer = Edited(name, tmp_path, tmp_path_factory)
+    code = f"""
+        model.weight_of_loss = nn.Parameter(torch.ones(()))
+        state.optimizer.add_param_group({{"params": [model.weight_of_loss]}} | {keys})
+    """
+    trainer.before("step = run.restore(", code)
+    weighted = 'losses["loss"] = losses["loss"] * state.model.weight_of_loss'
+    trainer.before("state.scaler.scale(", weighted)
+    trainer.run("run", {"max_steps": 2} | ({"ema": "false"} if trainer.system.ema else {}))
+    assert checkpoint(tmp_path / "run", 2)["model"]["weight_of_loss"] < 1
 
 
 def test_a_loss_term_and_a_schedule_in_lbm_plain(tmp_path, tmp_path_factory):
