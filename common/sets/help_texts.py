@@ -1,6 +1,7 @@
 """Help texts for `tools/data.py convert` and `check` that several systems share."""
 
 import argparse
+import re
 
 RERUN = """\
 Converting again (a source is one recording, such as a video or a scene's folder):
@@ -75,7 +76,12 @@ image among good ones, unless its depth is flipped.
 """
 
 
-def describe(command: argparse.ArgumentParser, *paragraphs: str) -> None:
-    """Show paragraphs below the options in a command's --help, with their line breaks."""
+def describe(command: argparse.ArgumentParser, *paragraphs: str, usage: str | None = None) -> None:
+    """Shows `paragraphs` below the options in a subcommand's --help, with their line breaks.
+
+    usage: the script's docstring, to show above them without the other subcommands' examples.
+    """
+    others = rf"^python \S+ (?!{command.prog.split()[-1]} ).*\n"
+    command.description = re.sub(others, "", usage, flags=re.M) if usage else command.description
     command.epilog = "\n".join(paragraphs)
     command.formatter_class = argparse.RawDescriptionHelpFormatter

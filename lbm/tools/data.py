@@ -555,11 +555,14 @@ def main() -> None:
     add("--quality", type=config.number(int, 0, 100), default=0, help="JPEG quality; 0: lossless")
     add("--workers", type=positive, default=1, help="threads")
     command = commands.add_parser("convert", help="convert your own frames and tracks")
-    help_texts.describe(command, _CONVERT_HELP, help_texts.VERIFIED, help_texts.RERUN)
+    help_texts.describe(
+        command, _CONVERT_HELP, help_texts.VERIFIED, help_texts.RERUN, usage=__doc__
+    )
     add_overwrite(command)
     add = command.add_argument
-    add("source")
-    add("out")
+    layout = "SOURCE/NAME/frames/ has a video's images, and SOURCE/NAME/tracks.npz its arrays"
+    add("source", help=f"{layout} frames (T,) of file names, tracks (T, N, 2) and visible (T, N)")
+    add("out", help="output folder")
     add("--frames", type=positive, default=24, help="frames per training clip")
     add("--stride", type=positive, default=12, help="frames between clip starts")
     words = "hold out the last N videos for validation (with one video: its last third)"

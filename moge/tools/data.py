@@ -245,10 +245,10 @@ def main() -> None:
     add("--depth_unit", type=float, default=0.0, help=words)
     add("--out", default="check.png", help="output image")
     command = commands.add_parser("convert", help="convert RGB-D frames to this format")
-    help_texts.describe(command, _CONVERT_HELP, help_texts.RGBD_CONVERT)
+    help_texts.describe(command, _CONVERT_HELP, help_texts.RGBD_CONVERT, usage=__doc__)
     add = command.add_argument
-    add("source", type=Path)
-    add("out", type=Path)
+    add("source", type=Path, help="folder of RGB-D frames, in a layout as above")
+    add("out", type=Path, help="output folder")
     add_convert_options(command)
     add("--stride", type=config.number(int, 1), default=1, help="frame stride; videos: 5 to 20")
     add("--scenes", type=Path, help="WAI, VGGT-Omega: file of scenes to use, one per line")

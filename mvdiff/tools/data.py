@@ -398,11 +398,13 @@ def main() -> None:
     words = "what to check; default: joint, which requires normals, or color if the folder has none"
     add("--pred_type", choices=PRED_TYPES, default="joint", help=words)
     converting = command("convert", help="convert turntable images")
-    help_texts.describe(converting, _CONVERT_HELP, help_texts.RERUN)
+    help_texts.describe(converting, _CONVERT_HELP, help_texts.RERUN, usage=__doc__)
     add_overwrite(converting)
     add = converting.add_argument
-    add("source", type=Path, help="folder with one subfolder per object")
-    add("out", type=Path)
+    add(
+        "source", type=Path, help="one subfolder per object, with 8 or more images of one full turn"
+    )
+    add("out", type=Path, help="output folder")
     add("--resolution", type=positive, default=256)
     add("--clockwise", action="store_true", help="the table turns clockwise, seen from above")
     preparing = command("prepare", parents=[form], help="write one file per object, to load faster")

@@ -534,10 +534,10 @@ def main() -> None:
     survey.add_options(command, "data.SET.exclude", is_all=True)
     add_overwrite(command)
     command = commands.add_parser("convert", help="convert captures to folders for training")
-    help_texts.describe(command, _CONVERT_HELP, help_texts.RGBD_CONVERT)
+    help_texts.describe(command, _CONVERT_HELP, help_texts.RGBD_CONVERT, usage=__doc__)
     add = command.add_argument
-    add("source", type=Path, help="a capture, or a folder of captures")
-    add("out", type=Path)
+    add("source", type=Path, help="a capture in a format as above, or a folder of captures")
+    add("out", type=Path, help="output folder")
     add("--side", type=count, default=SIDE, help="maximum image side in pixels")
     add("--stride", type=count, default=1, help="use every STRIDE-th frame")
     add("--images", type=Path, help="COLMAP: folder of the images; default: images/")

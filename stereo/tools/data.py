@@ -9,8 +9,8 @@ python stereo/tools/data.py index ROOT             rebuild the index of pairs
 
 The result has left/rgb/NAME.png, right/rgb/NAME.png, left/disparity/NAME.png and, if known,
 right/disparity/NAME.png; disparities that are mostly below half a pixel are NAME.npy.
-docs/data-formats.md lists the formats that are read. For `check`, ROOT is whatever
-`train.py --data` takes.
+Your own pairs go into ROOT/left/, right/ and disparity/; docs/data-formats.md lists the other
+formats. For `check`, ROOT is whatever `train.py --data` takes.
 """
 
 import argparse
@@ -296,7 +296,7 @@ def main() -> None:
     natural = config.number(int, 0)
     form = argparse.ArgumentParser(add_help=False)  # what a folder of pairs holds
     form.add_argument("root", help="folder or pack of pairs; check also accepts FILE.py:NAME")
-    form.add_argument("--format", default="auto", choices=FORMATS)
+    form.add_argument("--format", default="auto", choices=FORMATS, metavar="F", help="%(choices)s")
     form.add_argument("--codec", default="", help="disparity encoding (see codes.py)")
     words = "how far below 0 disparities may go, in pixels; the right images are shifted by this"
     form.add_argument("--x_offset", type=natural, default=0, help=words)
@@ -307,10 +307,12 @@ def main() -> None:
     survey.add_options(checking, "exclude")
     add_overwrite(checking)
     converting = command("convert", parents=[form], help="convert to the format above")
-    help_texts.describe(converting, _CONVERT_HELP, help_texts.VERIFIED, help_texts.RERUN)
+    help_texts.describe(
+        converting, _CONVERT_HELP, help_texts.VERIFIED, help_texts.RERUN, usage=__doc__
+    )
     add_overwrite(converting)
     add = converting.add_argument
-    add("out")
+    add("out", help="output folder")
     words = "hold out N pairs in OUT/val, as whole scenes from the end; the rest go to OUT/train"
     add("--val", type=natural, default=0, help=words)
     command("index", parents=[form], help="rebuild the index of pairs, in ROOT/.index")

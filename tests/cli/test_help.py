@@ -47,3 +47,12 @@ def test_the_help_of_an_inference_begins_with_examples(name):
 def test_a_switch_of_stereo_needs_no_value(words, hiera, monkeypatch):
     monkeypatch.setattr(sys, "argv", f"infer.py left right {words} --out out".split())
     assert infer.parse_arguments().hiera == hiera
+
+
+@pytest.mark.rule
+@pytest.mark.parametrize("name", NAMES)
+def test_the_help_of_convert_has_an_example_and_explains_its_source(name):
+    text = script(f"{name}/tools/data.py", "convert", "--help")
+    assert re.findall(r"^python \S+ (\w+) ", text, re.MULTILINE) == ["convert"]
+    assert re.search(r"^  (source|root) +\w.*\n(.*\n)*  out +output folder", text, re.MULTILINE)
+    assert max(map(len, text.splitlines())) <= 110
