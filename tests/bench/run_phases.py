@@ -3,8 +3,8 @@
 python tests/bench/run_phases.py [NAME ...]      default: all, which takes about 20 minutes
 python tests/bench/run_phases.py --small [NAME ...]        the recipes with small networks
 
-A name is a recipe of bench/recipes.py, or one of OWN, with or without "-lora". "step" is the count
-of bench/plan.py. The other phases follow it, so they include all that it leaves on the GPU: "kept".
+A name is a recipe of bench/recipes.py, pi3-x, or one of OWN with or without "-lora". "step" is
+bench/plan.py's count. The other phases follow it, and include all that it leaves there: "kept".
 Of that, "gradients" and "ema" are given apart; "weights" is the size of a file that is scored.
 "-": the phase runs no network. "resuming" is a validation of a file.
 
@@ -240,6 +240,8 @@ def main() -> None:
         words = [str(ROOT / it) if "/" in it else it for it in text.split()]
         commands[name] = name.split("-")[0], words, 1
         commands[f"{name}-lora"] = name.split("-")[0], [*words, "--lora", "8"], 1
+    if not is_small:
+        commands["pi3-x"] = "pi3", ["--config", str(ROOT / "pi3/configs/train_pi3x.yaml")], 8
     names = [word for word in sys.argv[1:] if word != "--small"] or commands
     if not set(names) <= set(commands):
         sys.exit(f"{__doc__}\nNames: {', '.join(commands)}")
