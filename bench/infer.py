@@ -5,15 +5,7 @@ python bench/infer.py lbm stereo --checkout ../earlier_version
 
 The network is replaced by stored results and a pause of 20 ms, about what a GPU takes. What remains
 is I/O and plotting, on all cores. Each command is timed with the included `small` model; start-up
-time is removed by subtracting a run on just a few inputs.
-
-Frames, images or pairs per second, measured on two cores of an AMD EPYC:
-
-    lbm                 39     slower with refinement or --backward, which plot in a second pass
-    lbm --no_video      46
-    moge, video         27
-    moge, images        1.8
-    stereo --scale 1    4.2
+time is removed by subtracting a run on just a few inputs. docs/results.md has the results.
 """
 
 import argparse

@@ -6,14 +6,7 @@ python bench/infer_memory.py pi3 --checkout ../earlier_version
 
 "in Python" is a model from `load_model`, whose weights stay float32; "scripts" is the model of
 infer.py and eval.py, which store most of them in 16 bits. The memory is that of live tensors: the
-allocator and the workspaces of libraries take 10 to 30 % more.
-
-peak GiB in bf16                           in Python  scripts
-lbm     256 points, 4 frames of 512x384    0.25       0.14
-stereo  a pair of 640x480                  2.5        1.8
-MoGe-2  an image of 640x480                1.9        1.4
-pi3     4 images of 224x224                3.6        1.8
-mvdiff  12 views of 256x256                6.5        4.8
+allocator and the workspaces of libraries take 10 to 30 % more. docs/planning.md has the results.
 """
 
 import argparse

@@ -367,13 +367,10 @@ def _launch_table(plans: dict[str, dict]) -> str:
 
 
 def _estimate(name: str) -> dict[str, float]:
-    """Seconds of an H100's kernels in the eager step that `bench.py NAME` times: the lower bound,
-    and the estimate of estimate.py.
-    """
+    """Estimated seconds of an H100's kernels in the eager step that `bench.py NAME` times."""
     system = RECIPES[name].system
     probe, _ = imagine(system, read_config(system, recipe_words(name)), launches=True)
-    least = probe.summary()["device_ms"] / 1000
-    return {"least_s": least, "kernels_s": sum(seconds_by_line(probe).values())}
+    return {"kernels_s": sum(seconds_by_line(probe).values())}
 
 
 def read_plans() -> dict[str, dict]:

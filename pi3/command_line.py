@@ -47,6 +47,8 @@ def _set_random_resolution(cfg: Config, switch: Given) -> None:
 
     If true, it overrides a `data.resolution` from the same file or command line, in either order.
     """
+    if switch.value not in (True, False, None):
+        raise ValueError(f"{_RANDOM} is {switch.value!r}: use true or false")
     size = cfg.last_given("data.resolution")
     if switch.value and size and size.file == switch.file:
         cfg.data.resolution = None

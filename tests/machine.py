@@ -3,6 +3,7 @@
 import ctypes
 import math
 import os
+import platform
 import shutil
 import subprocess
 from pathlib import Path
@@ -66,6 +67,8 @@ def missing_tool(failure: str) -> str:
         return "needs a C and C++ compiler: install gcc and g++"
     if "simulated with the CUDA build" in failure:
         return "needs the CUDA build of PyTorch: see docs/installation.md"
+    if "needs glibc" in failure and platform.libc_ver()[0] != "glibc":
+        return "needs glibc, whose malloc it checks"
     uses_git = "'git'" in failure or "git: command not found" in failure
     if uses_git and not shutil.which("git"):
         return "needs git: install it"

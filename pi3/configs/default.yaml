@@ -94,6 +94,8 @@ data:
   pixel_count_range: [100000, 255000]
   aspect_ratio_range: [0.5, 2.0]     # range of aspect ratios (width / height)
   num_resolution: -1                 # number of image sizes to sample from, redrawn every epoch; -1: all multiples of 14
+                                     # data.random_resolution=true (official: train.random_reslution) sets resolution to null; false requires
+                                     # one. num_resolution=true or false means the same
   match_aspect: false                # keep the pixel count of these sizes but use the data's aspect ratio, as infer.py does. Turned off by setting
                                      # resolution or aspect_ratio_range on the command line or in a later config file
   whole_frame: false                 # if a frame must be cropped, place the crop anywhere; false: centre it on the principal point

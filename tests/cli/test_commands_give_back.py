@@ -4,6 +4,7 @@ The checks are in host_program.py, which is such a program.
 """
 
 import json
+import platform
 import subprocess
 
 import pytest
@@ -126,6 +127,7 @@ def test_a_program_keeps_what_its_own_start_has_set(training, tmp_path):
 @pytest.mark.parametrize("way", ["file", pytest.param("module", marks=pytest.mark.slow)])
 def test_a_script_that_python_has_started_sets_malloc(name, way, tmp_path, tmp_path_factory):
     """Not forked, as the frames of forks.py would make it a guest."""
+    assert platform.libc_ver()[0] == "glibc", "needs glibc"  # see machine.missing_tool
     trainer = Edited(name, tmp_path, tmp_path_factory)
     code = "from host_program import maps_large_blocks; sys.exit(10 + maps_large_blocks())"
     trainer.after("device = dist.start(", code)

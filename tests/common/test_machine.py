@@ -63,6 +63,9 @@ def test_only_a_missing_tool_excuses_a_failure(monkeypatch, tmp_path):
     assert "gcc" in machine.missing_tool(compiler)
     assert "needs git" in machine.missing_tool(git)
     assert machine.missing_tool("assert 1 == 2") == ""
+    for libc, is_excused in (("glibc", False), ("musl", True)):
+        monkeypatch.setattr(machine.platform, "libc_ver", lambda libc=libc: (libc, "1"))
+        assert bool(machine.missing_tool("needs glibc")) == is_excused
 
 
 @pytest.mark.slow

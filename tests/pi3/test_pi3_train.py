@@ -373,6 +373,7 @@ def test_official_names_of_keys(tmp_path):
         ("data.tartanair.root=null", "not set: data.tartanair.root"),
         ("data.weights.scannet=1", "not set: data.scannet.root"),
         ("parallel=dp", "parallel is dp"),
+        ("data.random_resolution=flase", "data.random_resolution is 'flase': use true or false"),
         ("init=no/such.pt", "weights no/such.pt: no such file"),
         ("model.dec_dim=40", "dec_dim 40 must be a multiple of 4 x dec_heads = 12"),
         ("keep_features=true", "set freeze_encoder=true"),
