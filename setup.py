@@ -1,4 +1,4 @@
-"""Builds the wheel. All folders go in one package, to avoid clashes with `common`, `moge` or `lbm`.
+"""Builds the wheel as one package, to avoid clashes with any other `common`, `moge` or `lbm`.
 
 In the repository, code imports `common` by name, which shows where a function comes from, and
 scripts are run by path. The build therefore rewrites the sources, so that in the wheel

@@ -32,8 +32,9 @@ _ONE_LOAD = 0.53e-6
 _UNVECTORIZED = 0.38e12
 # Approximate elements/s of upsampling and replication padding (FlagGems #5167, #5172)
 _RESAMPLING = _UNVECTORIZED / 2
-# Flop/s of attention. FlashAttention-2 reaches 35 % of the peak (arXiv 2407.08608). In float32, a
-# product takes three TF32 products (CUTLASS's OpMultiplyAddFastF32), each at half that throughput
+# Flop/s of attention. FlashAttention-2 reaches 35 % of the peak (arXiv 2407.08608). The float32
+# figure is derived from that: each product takes three TF32 products (CUTLASS's
+# OpMultiplyAddFastF32), each at half the throughput
 _HALF_ATTENTION = 335e12
 _FLOAT32_ATTENTION = _HALF_ATTENTION / 6
 

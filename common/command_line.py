@@ -133,8 +133,9 @@ def check_steps(cfg: Config) -> None:
 
 
 def check_loss_rows(cfg: Config) -> None:
-    """Raises ValueError for loss.NAME=WEIGHT, in trainers whose `loss` has a section per label
-    type. The other trainers accept that form.
+    """Raises ValueError for loss.NAME=WEIGHT, which only other trainers accept.
+
+    For trainers whose `loss` has one section per label type.
     """
     for label, row in cfg.loss.items():
         if row is not None and not isinstance(row, dict | list):

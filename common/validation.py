@@ -55,7 +55,8 @@ class Validation:
     """Runs the validation of a training run, and keeps best.pt and progress.json up to date.
 
     own: the validation samples, in any form that `score` accepts.
-    score(samples, drawn): evaluates the current weights, and returns images for `drawn` samples.
+    score(samples, drawn): returns the `Result` of the current weights on `samples`. `drawn` is the
+        number of samples for which it includes images.
     columns: the captions of a sample's images, which are scaled to `height`. The first `given`
         columns do not depend on the weights.
     labels(): returns a digest of the current validation files, or "" if it is unknown.
@@ -112,11 +113,17 @@ class Validation:
         return self.progress.best
 
     def is_due(self, step: int) -> bool:
-        """Whether validation is due after `step`. It ignores stop signals, so save before it."""
+        """Whether validation is due after `step`.
+
+        Validation does not react to stop signals, so save a checkpoint before running it.
+        """
         return due(step, self.cfg.validate_every)
 
     def start(self, step: int, last_step: int) -> None:
-        """Loads stored scores. Validates the initial weights, or `step` if that was missed."""
+        """Loads the stored scores, and runs any validation that is due before training.
+
+        That is the validation of the initial weights, or one at `step` that a resumed run missed.
+        """
         self.last_step = last_step
         self.checkpoints.wait()
         progress = self.progress
@@ -316,7 +323,7 @@ class Validation:
         self.draw(step, own.pictures, own.names)
 
     def run(self, step: int) -> None:
-        """Validates the current weights, logs the scores, and saves them to best.pt if best."""
+        """Validates the current weights and logs the scores. New best weights go to best.pt."""
         if isinstance(step, float):  # released versions passed an interpolation factor here
             return self.run_blend(step)
         with self.log.timed("validation"):
@@ -434,7 +441,8 @@ class Validation:
     def _evaluate_final(self, refinement: Refinement, step: int) -> None:
         """Evaluates the initial and the best weights with the settings that infer.py will use.
 
-        If these settings include refinement, stores in best.pt whether refinement still helps.
+        If both these settings and those of the initial weights include refinement, stores in
+        best.pt whether refinement still helps.
         """
         progress = self.progress
         paths = find_files(self.checkpoints, progress, step).paths

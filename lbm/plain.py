@@ -354,7 +354,7 @@ class Samples(Dataset):
     def crop(
         self, video: np.ndarray, tracks: np.ndarray, rng: np.random.Generator
     ) -> tuple[np.ndarray, np.ndarray]:
-        """Resize and crop a clip to `size`. Pixel centres are at half-integer coordinates."""
+        """Resize a clip to cover `size`, then crop it. Pixel centres are at half-integers."""
         height, width = self.size
         old_size = np.array([video.shape[2], video.shape[1]])  # (x, y), like the tracks
         zoom = rng.uniform(1, 1.3) if self.augment else 1
@@ -710,7 +710,7 @@ class _LossLog:
 def write_scalars(
     writer: SummaryWriter, step: int, loss: float, lr: float, history: list[Batch]
 ) -> None:
-    """Log `loss`, `lr` and train.py's TensorBoard tags. Loss terms are averaged on rank 0 only."""
+    """Log `loss`, `lr` and train.py's TensorBoard tags. Terms are means over rank 0's batches."""
     values = {}
     for name in history[0]:
         values[f"loss/{name}"] = torch.stack([terms[name] for terms in history]).nanmean().item()

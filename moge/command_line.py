@@ -134,7 +134,7 @@ def _names_encoder(pattern: str) -> bool:
 
 
 def _group_of_resumed_run(cfg: Config, rate: float) -> int | None:
-    """Returns the index of the parameter group that has the `encoder_lr` `rate` in the resumed run.
+    """Returns the index of the parameter group that `encoder_lr` set to `rate` in the resumed run.
 
     Versions 0.10 and 0.11 chose that group by different rules. Returns None for a new run, for a
     run of a later version, or if the stored config does not identify the group.

@@ -80,7 +80,7 @@ PUBLISHED: Recipe = {
     "init": "facebook/dinov2-large",  # weights of the encoder
     "area": (250_000, 1_000_000),  # pixels per image, sampled for each batch
     "aspect": (0.5, 2.0),  # width / height, sampled for each batch
-    "whole_frame": False,  # use the images' aspect ratio and full view; set by initial_model
+    "whole_frame": False,  # crops use the image's aspect ratio and centre; set by initial_model
     "augment": True,  # zoom, flip, colours
     "num_tokens": (1200, 2500),  # encoder tokens per image, sampled for each step
     "low_resolution_steps": 50_000,  # use the minimum of num_tokens up to this step
@@ -279,7 +279,7 @@ def compute_loss(
 
     sky = batch["depth"].isinf()
     depth = batch["depth"] * (recipe["depth_unit"] or 1)
-    is_sensor = recipe["label_type"] in recipe.get("only_known", ())  # the sky is not labelled
+    is_sensor = recipe["label_type"] in recipe.get("only_known", ())  # sensors do not label the sky
     masks = {"depth_mask_fin": depth.isfinite() if is_sensor else ~sky, "depth_mask_inf": sky}
     out, truth = planes(out, batch | {"depth": depth} | masks)
     if "mask" in protected:
@@ -288,7 +288,7 @@ def compute_loss(
     # Compare points after optimal scale and shift alignment, for the whole image and per patch
     whole = affine_invariant_global_loss(out, truth, align_resolution=recipe["align_resolution"])
     terms = {"global": whole["loss"]}
-    out["scale"] = whole["scale"]  # a patch's scale must be close to this global scale
+    out["scale"] = whole["scale"]  # patches whose scale is 10x off this global scale are ignored
     for level, align_resolution, count in recipe["patches"][: PATCH_LEVELS[recipe["label_type"]]]:
         options = {"level": level, "align_resolution": align_resolution, "num_patches": count}
         terms[f"patch_{level}"] = affine_invariant_local_loss(out, truth, **options)["loss"]
@@ -549,7 +549,7 @@ def get_batch(samples: Samples, recipe: Recipe, rank: int, index: int) -> Batch:
     batch = []
     for item in items:
         try:
-            if samples.whole_frame and not batch:  # the first image sets the aspect ratio
+            if samples.whole_frame and not batch:  # crop all to the first image's aspect ratio
                 aspect = samples.aspect(item)
             size = (round(math.sqrt(area / aspect)), round(math.sqrt(area * aspect)))
             batch.append(samples.load(item, rng, size))
@@ -831,7 +831,7 @@ class _LossLog:
 def write_scalars(
     writer: SummaryWriter, step: int, loss: float, lr: float, history: list[Batch]
 ) -> None:
-    """Log `loss`, `lr` and train.py's TensorBoard tags. Loss terms are averaged on rank 0 only."""
+    """Log `loss`, `lr` and train.py's TensorBoard tags. Terms are means over rank 0's batches."""
     values = {}
     for name in history[0]:
         values[f"loss/{name}"] = torch.stack([terms[name] for terms in history]).nanmean().item()

@@ -73,7 +73,7 @@ PUBLISHED: Recipe = {
     "tiny": False,
     "stage": 1,
     "model": {"cd_attention_mid": False},  # arguments of UNet; the others come with the weights
-    "init": "lambdalabs/sd-image-variations-diffusers",  # UNet, frozen autoencoder and CLIP
+    "init": "lambdalabs/sd-image-variations-diffusers",  # UNet, frozen autoencoder and frozen CLIP
     "trained": "",  # train only the parameters whose name contains this string
     "prediction_type": None,  # epsilon | v_prediction; None: same as the initial weights
     "size": 256,  # side of the images, pixels
@@ -747,7 +747,7 @@ class _LossLog:
 def write_scalars(
     writer: SummaryWriter, step: int, loss: float, lr: float, history: list[Batch]
 ) -> None:
-    """Log `loss`, `lr` and train.py's TensorBoard tags. Loss terms are averaged on rank 0 only."""
+    """Log `loss`, `lr` and train.py's TensorBoard tags. Terms are means over rank 0's batches."""
     values = {}
     for name in history[0]:
         values[f"loss/{name}"] = torch.stack([terms[name] for terms in history]).nanmean().item()

@@ -384,7 +384,7 @@ class Samples(Dataset):
             return image.size
 
     def shaped_like(self, index: int) -> "Samples":
-        """Return a copy of the data set that resizes frames as inference would sequence `index`."""
+        """Return a copy of the data set, with `size` set as for inference on sequence `index`."""
         shaped = copy.copy(self)
         shaped.whole = self.shape(index)
         shaped.size = inference_size(shaped.whole, math.prod(self.size))[::-1]
@@ -571,7 +571,7 @@ def get_batch(samples: Samples, recipe: Recipe, rank: int, index: int) -> Batch:
     batch = []
     for item in items:
         try:
-            if recipe.get("whole_frame") and not batch:  # the first sample sets the batch's shape
+            if recipe.get("whole_frame") and not batch:  # crop all to the first sample's shape
                 samples = samples.shaped_like(item)
             batch.append(samples.load(item, rng, views))
         except (OSError, ValueError) as error:
@@ -814,7 +814,7 @@ class _LossLog:
 def write_scalars(
     writer: SummaryWriter, step: int, loss: float, lr: float, history: list[Batch]
 ) -> None:
-    """Log `loss`, `lr` and train.py's TensorBoard tags. Loss terms are averaged on rank 0 only."""
+    """Log `loss`, `lr` and train.py's TensorBoard tags. Terms are means over rank 0's batches."""
     values = {}
     for name in history[0]:
         values[f"loss/{name}"] = torch.stack([terms[name] for terms in history]).nanmean().item()

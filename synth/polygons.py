@@ -67,7 +67,10 @@ def triangulate(places: np.ndarray, sizes: np.ndarray) -> np.ndarray:
 
 
 def cut_ears(polygon: np.ndarray, normal: np.ndarray, fan: np.ndarray) -> np.ndarray:
-    """Triangulates a concave polygon (N, 3) into (T, 3). Returns `fan` without mapbox_earcut."""
+    """Triangulates a concave polygon (N, 3) into triangles (T, 3).
+
+    Returns `fan` if the package mapbox_earcut is not installed.
+    """
     try:
         from mapbox_earcut import triangulate_float64
     except ImportError:

@@ -54,10 +54,10 @@ def sections_in(text: str) -> list[Section]:
 
 
 def entries_in(text: str) -> list[tuple[str | None, str]]:
-    """Returns (prefix, "key: value") for each scalar in YAML or JSON, or else (None, line) pairs.
+    """Returns (prefix, "key: value") for each scalar in YAML or JSON; (None, line) for other text.
 
-    `prefix` starts the names of the section that contains the scalar and of its subsections. It is
-    None if the section is ambiguous.
+    `prefix` is the key path of the mapping that holds the scalar: the names of that section and its
+    subsections start with it. It is None if the mapping repeats keys, so the section is ambiguous.
     """
     entries = [it for node in _documents(text) for it in _entries_below(node, "", set())]
     lines = (re.sub(r"(#|//).*|[\"']", "", line) for line in text.splitlines())

@@ -14,7 +14,7 @@ _MODEL += rf"(?:(?:{_LONG})(?:_?\d+| \d\b|[-_ ](?:{_LONG}))?|{_SHORT})"
 _MODEL += r"(?:[-_ ](?:none|radtan|camera|lens))?"
 _NUMBERS = r"(?:[ \t]+-?[\d.]\S*){4,}"
 _KEY = r"(?:(?:camera\d?|lens|distortion|projection)?[._ ]?(?:model|type|model_type)"
-_KEY += r"|lens|distortion|projection)(?:_name)?"  # not `camera` or `camera_name`: only labels
+_KEY += r"|lens|distortion|projection)(?:_name)?"  # `camera` and `camera_name` are just labels
 # Matches an entry that declares the lens model: a key and value, a leading word (DSO), or a flag
 _PROOF = rf"{_KEY}\b[ :=]+({_MODEL})|({_MODEL}){_NUMBERS}"
 _PROOF += r"|((?:is_?|use_?)?fisheye(?:_?model)?) ?[:=] ?(?:true|yes|1)"

@@ -71,7 +71,8 @@ class Item(NamedTuple):
     name: str
     files: Sequence[str] = ()
     patterns: Sequence[str] = ()  # for `Path.glob`, where the files are not known in advance
-    # Lists the files of an older version that kept no record, recognized by command-specific output
+    # Lists the files left by an older version that kept no record. It recognizes them by content
+    # that only this command writes
     unrecorded: Callable[[], Iterable[str]] = tuple
     source: str | Path | None = None  # if set, a different source of this name raises OtherSource
     job: str = ""  # digest, equal for calls that give the same result: see `Outputs.progress`

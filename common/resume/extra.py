@@ -160,7 +160,10 @@ def _mapped(value: Any, change: Callable[[Any], Any]) -> Any:
 
 
 def _without_numpy(value: Any) -> Any:
-    """Converts a NumPy scalar to Python. A schedule computed with NumPy puts them in its state."""
+    """Converts a NumPy scalar to a Python one.
+
+    A schedule that is computed with NumPy leaves such scalars in the scheduler's state.
+    """
     return value.item() if isinstance(value, np.generic) else value
 
 

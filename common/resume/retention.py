@@ -47,7 +47,7 @@ def inherit(cfg: config.Config, then: Record, say: Callable[[str], None]) -> Non
 def _keeps_more(key: str, new: int | None, old: int | None) -> bool:
     """Whether the value `new` of the option `key` keeps every checkpoint that `old` keeps.
 
-    `keep_last=0` keeps all checkpoints, whereas `keep_every=0` keeps none.
+    `keep_last=0` keeps all checkpoints, whereas `keep_every=0` keeps no additional ones.
     """
     if key == "keep_last":
         return not new or bool(old and new > old)

@@ -40,7 +40,7 @@ def tell(error: Exception) -> bool:
     """Prints a user error as a single line, `error: ...`, and returns True.
 
     Returns False if the caller should show the traceback instead: for a bug, or with TRACEBACK=1 in
-    the environment. In both cases the text also goes into torchrun's error report.
+    the environment. The line or the traceback also goes into torchrun's error report.
     """
     line = None if "TRACEBACK" in os.environ else message_for(error)
     if line is None:

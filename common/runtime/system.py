@@ -111,7 +111,7 @@ def user() -> str:
 
 
 def stop_signals() -> list[signal.Signals]:
-    """Returns STOP_SIGNALS and SIGHUP, unless SIGHUP is ignored, as under nohup."""
+    """Returns STOP_SIGNALS, plus SIGHUP if it exists and is not ignored (nohup ignores it)."""
     hang_up = getattr(signal, "SIGHUP", None)
     if hang_up is None or signal.getsignal(hang_up) == signal.SIG_IGN:
         return STOP_SIGNALS

@@ -6,8 +6,8 @@ It is stored in WORKSPACE/progress.json, for resuming and for scripts:
      "baseline": {"name": of a training-free method, "own": ..., "reference": ...}, ...}
 
 "own" is the validation set. "reference" is data like that on which the initial weights were
-trained. A "step" between 0 and 1 denotes a blend: it is the interpolation factor between the
-initial and the last weights. See `Validation.blend`.
+trained. A "step" between 0 and 1 denotes a blend: it is the interpolation factor from the initial
+weights (0) to the last weights (1). See `Validation.blend`.
 """
 
 import hashlib

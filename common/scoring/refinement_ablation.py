@@ -1,8 +1,9 @@
 """The final evaluation of a fine-tuning run. It also decides whether to keep OpenCV's refinement.
 
-Validation scores the network without refinement, and may use cheaper settings than infer.py. In
-that case the run ends by scoring the initial and the best weights on a few held-out samples, both
-with the settings that infer.py will use for the trained model.
+Validation scores the network without refinement, and may use cheaper settings than infer.py. If the
+initial weights use refinement, or if those settings differ, the run ends by scoring the initial and
+the best weights on a few held-out samples, both with the settings that infer.py will use for the
+trained model.
 """
 
 import math

@@ -1,4 +1,4 @@
-"""The metric table printed at the end of a run and first by eval.py, and a run's verdict."""
+"""The metric table that ends a run's output and begins that of eval.py, and a run's verdict."""
 
 import math
 import sys

@@ -139,7 +139,8 @@ def find_matches(
     """Returns the matches of up to `pairs` frame pairs, spread evenly over the `count` frames.
 
     Each pair uses the first of `gaps` at which the median displacement exceeds `far` times the
-    width, or else the last gap with enough matches.
+    width, or else the last gap with enough matches. Gaps below half of the previous pair's gap are
+    not tried.
     """
 
     @cache
@@ -188,7 +189,8 @@ def common_points(
         return None
     is_right = (neighbours(p) & neighbours(q)).sum(1) >= 5  # true matches keep their neighbours
     p, q = p[is_right], q[is_right]
-    is_still = np.linalg.norm(p - q, axis=1) < 0.005 * width  # static, or moving with the camera
+    # Points that do not move in the image: the camera is fixed, or they move along with it
+    is_still = np.linalg.norm(p - q, axis=1) < 0.005 * width
     still = p[is_still]
     p, q = p[~is_still], q[~is_still]
     if len(p) < LEAST or extent(p)[0] < WIDE * width:

@@ -266,7 +266,10 @@ def _overshoots(image: np.ndarray, low: float, high: float) -> bool:
 
 
 def _in_colours(value: Any) -> Any:
-    """Converts PIL images in other modes, such as palette images, to RGB or RGBA."""
+    """Converts PIL images to RGB or RGBA, unless their values are already RGB(A) or plain numbers.
+
+    For example, the values of a palette image are indices, not colours.
+    """
     if isinstance(value, list) and value and isinstance(value[0], Image.Image):
         return [_in_colours(frame) for frame in value]
     if isinstance(value, Image.Image) and value.mode not in ("RGB", "RGBA", "I", "I;16", "F"):

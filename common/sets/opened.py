@@ -223,7 +223,7 @@ class RunData:
         run.checkpoints.after_next_save.append(write)
 
     def label_digest(self) -> LabelDigest:
-        """Returns `Validation.labels`. Generated scenes never change, so they are omitted."""
+        """Returns the value for `Validation.labels`. Omits generated scenes, which never change."""
         return LabelDigest([it.files for it in self.scored if it.files], self._say)
 
     def _describe_scored(self, opened: Opened) -> str:

@@ -419,7 +419,7 @@ class Sources:
             raise
         finally:
             self.outputs.aside.report()
-        if self.unchanged < len(self.all):  # a cached index does not notice changes in every scene
+        if self.unchanged < len(self.all):  # a cached index may watch only some of the scenes
             for part in ("", "train", "val", "kubric"):
                 index.forget(folder / part)
         if self.unchanged:

@@ -234,7 +234,10 @@ def reseed(seed: int) -> None:
 
 
 def _is_training_thread() -> bool:
-    """Other threads must not seed PyTorch's generator, because training is drawing from it."""
+    """Returns whether this is the main thread or the thread that runs the current command.
+
+    Other threads must not seed PyTorch's generator, because training is drawing from it.
+    """
     command = scope.current()
     return scope.is_main_thread() or bool(command and command.thread == threading.get_ident())
 

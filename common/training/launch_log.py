@@ -28,7 +28,7 @@ def describe(hosts: list[str]) -> list[str]:
 
 
 def _commit(folder: Path) -> str:
-    """Describes the git commit of the repository with `folder`, and whether it is modified."""
+    """Describes the git commit that `folder` is at, and whether tracked files differ from it."""
     if is_library(folder):  # installed package: an enclosing repository would be another project's
         return "no git commit"
     words = ["git", "--no-optional-locks", "status", "--porcelain=v2", "--branch", "-uno"]

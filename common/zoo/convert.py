@@ -108,7 +108,10 @@ def writing(args: argparse.Namespace, name: str, *others: str) -> Iterator[Path]
 
 
 def refuse_run(folder: Path) -> None:
-    """Raises ValueError if `folder` holds a run's checkpoints, since its name refers to those."""
+    """Raises ValueError if `folder` holds a run's checkpoints.
+
+    Passing that folder as weights must keep loading those checkpoints, not an export.
+    """
     if find_checkpoint(folder) or find_best(folder):
         raise ValueError(f"{folder} contains a run's checkpoints: choose another folder")
 

@@ -3,7 +3,8 @@
 DINOv2 weights may be a Hugging Face name, a `transformers` folder, or a file from the original
 repository or timm. The tensor shapes determine the architecture, and moge's `intermediate_layers`
 are spread evenly over the blocks. The number of heads comes from the config.json next to the
-weights. Without that file it is the width / 64, unless the config sets both under `model`.
+weights. Without that file it is the width / 64, unless the training config sets both the width and
+the number of heads under `model`.
 
 timm adds DINOv3, EVA-02, and the image towers of CLIP and SigLIP. Pass `timm/NAME`, a folder with
 timm's config.json, or a file together with `model.encoder=timm/NAME` (in MoGe-2,

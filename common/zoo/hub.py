@@ -65,7 +65,8 @@ def is_name(name: str | Path) -> bool:
 def download(name: str | Path, files: Sequence[str] = FILES) -> Path:
     """Downloads `name` into the Hugging Face cache and returns the file's path.
 
-    If `name` specifies no file, takes the first of `files` that is cached or that the model has.
+    If `name` specifies no file, takes the first of `files` that is already cached, or else the
+    first that the model has.
     """
     # Imported lazily: it takes half a second, and most commands do not need it
     from huggingface_hub import errors, hf_hub_download, try_to_load_from_cache

@@ -13,7 +13,7 @@ from ..files.disk import decode_text
 
 # Describes ancestor weights. Keys: "name" (a description), "repo" (on Hugging Face), "remark", TEXT
 # (the full licence text), and the model card fields "license", "license_name" and "license_link".
-# Without these fields, the weights impose no terms.
+# An origin without these three fields imposes no terms.
 Origin = dict[str, str]
 
 UNKNOWN = "unknown"

@@ -26,7 +26,7 @@ def config_of_run(name: str | Path) -> dict:
 
 
 def tell_weights(name: str | Path) -> None:
-    """Prints on the main rank which weights `name` resolves to; a run's folder names no step."""
+    """Prints which weights `name` resolves to, e.g. which step of a run. Main rank only."""
     if dist.is_main():
         print(f"weights: {describe(name)}", flush=True)
 

@@ -16,7 +16,8 @@ WIDENED = "new input channels"  # the origin of a loaded tensor that has been pa
 COPY = "new, copied from another module"
 UNTRAINED = (NEW, WIDENED, COPY)
 _FACTORS = "LoRA factors"
-Rate = Callable[[int, float, int], float]  # (step, group's base lr, group's config entry) -> lr
+# (step, a parameter group's base learning rate, index of its config entry) -> learning rate
+Rate = Callable[[int, float, int], float]
 
 
 class _Checkpoint(Protocol):

@@ -72,7 +72,7 @@ def of_weights(name: str | Path, locate: _Locate) -> Provenance:
 
 
 def with_factors(weights: Provenance, factors: Provenance) -> Provenance:
-    """Returns the provenance of weights with LoRA factors merged in, given that of each."""
+    """Combines the provenance of base `weights` with that of the LoRA `factors` merged in."""
     origins = weights.get("origins", [])
     if "origins" in factors:  # the factors' origins include their base weights
         origins = _unique([*factors["origins"], *(it for it in origins if it != _UNTRACED)])
@@ -129,7 +129,7 @@ def _look_up(source: str | Path, locate: _Locate, before: float) -> list[Origin]
         return [_UNTRACED]
     own = {"name": repo, "repo": repo} if repo else dict(_LOCAL)
     folder = _folder_of(file)
-    # The folder's card and licence apply only to the folder's main weights file
+    # The folder's licence covers a Hugging Face file, a file with a standard name, or a UNet
     if repo or file.name in hub.ALL_FILES or folder != file.parent:
         own |= licences.of_folder(folder)
 
@@ -295,7 +295,7 @@ def _scores(file: Path) -> dict[str, Any]:
 
 
 def _as_inferred(compared: dict[str, Any], inference: dict[str, Any]) -> tuple[dict[str, Any], str]:
-    """Returns the final evaluation's scores for the `inference` settings, and their description."""
+    """Returns (final evaluation scores under the `inference` settings, those settings as text)."""
     way = "refined" if inference.get("refine") and "refined" in compared["best"] else "alone"
     scores = {"now": _measures(compared["best"][way]), "before": _measures(compared["before"][way])}
     scores["samples"] = compared["samples"]

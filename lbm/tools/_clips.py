@@ -1,4 +1,4 @@
-"""Tracks the clips of each video in the output folder, which `data.py convert` replaces."""
+"""Finds each video's clips in the output folder, so that `data.py convert` can replace them."""
 
 import io
 import os

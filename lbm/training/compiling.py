@@ -13,7 +13,10 @@ from ..model import LBM, compile_step
 
 
 def compile_regions(state: TrainState, cfg: Config, tell: Callable[[str], None]) -> None:
-    """Compiles the regions if `cfg.compile` is enabled. `tell` logs, now and during the run."""
+    """Compiles the transformer if `cfg.compile` is "on", or "auto" on a GPU.
+
+    tell: the logging function. It is also called later in the run if compilation fails.
+    """
     model = cast(LBM, state.model)
     is_automatic = cfg.compile == "auto" and model.device.type == "cuda"
     if cfg.compile != "on" and not is_automatic:

@@ -2,7 +2,7 @@
 
 null: when fine-tuning, balance each clip's labels; see `loss.with_balanced_visibility`.
 true: use the published loss.
-false: do not train the head that predicts visibility and uncertainty on the clips. Dropping only
+false: only replay samples train the head that predicts visibility and uncertainty. Dropping just
 the visibility loss would not be enough, because the two outputs share all their layers.
 """
 

@@ -10,7 +10,8 @@ and may have
     valid_mask     (H, W) bool: True where the depth is valid. Alias: "valid"
     sky            (H, W) bool: True where the depth is infinite
     normal         (H, W, 3) in camera coordinates; like normal.png, read only by the data check
-    segmentation   (H, W) ids for evaluation, with "labels" {name: id}; otherwise an extra key
+    segmentation   (H, W) ids for evaluation, optionally named by "labels" {name: id}. In training
+                   it is an extra key
 
 Extra keys are passed on to the sample. Arrays (H, W, ...) are warped like the image, and all other
 values stay unchanged. If there are vector maps, or maps of other sizes, the sample also gets

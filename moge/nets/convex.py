@@ -1,4 +1,4 @@
-"""Prunes the candidate anchors of an alignment without truncation (see alignment.py).
+"""Prunes an alignment's candidate anchors when its errors are not truncated (see alignment.py).
 
 Without truncation, an anchor's cost is convex in the scale. At a fixed scale, the costs of all
 anchors follow from one sort of the residuals per axis. So each trial scale gives every anchor a

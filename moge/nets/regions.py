@@ -20,7 +20,7 @@ _runner: ContextVar[Callable[..., Any] | None] = ContextVar("runner", default=No
 
 
 def region(function: Callable[_Arguments, _Result]) -> Callable[_Arguments, _Result]:
-    """Decorator that marks a tensor function as a region. It must not modify its arguments."""
+    """Decorator that marks a tensor function as a region. A region must not modify its inputs."""
 
     def wrapper(*args: _Arguments.args, **kwargs: _Arguments.kwargs) -> _Result:
         runner = None if torch.compiler.is_compiling() else _runner.get()

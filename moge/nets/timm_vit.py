@@ -20,8 +20,8 @@ class TimmViT(nn.Module):
     """The encoder `timm/NAME`, randomly initialized, with the interface of `DINOv2`.
 
     Takes ImageNet-normalized images (B, 3, H, W) and returns one token per 14 x 14 pixels. The
-    images are resized to the timm model's patch size and renormalized with its training statistics.
-    The arguments other than `name` are those of `DINOv2`.
+    images are resized so that 14 x 14 pixels become one patch of the timm model, and renormalized
+    with that model's mean and std. The arguments other than `name` are those of `DINOv2`.
     """
 
     given_mean: Tensor

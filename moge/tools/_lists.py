@@ -36,7 +36,10 @@ def sides_in(out: Path, lists: Lists | None = None) -> dict[str, str]:
 
 
 def open_sources(outputs: Outputs, root: Path, given: list[Source]) -> Sources:
-    """Returns `Sources`, with each `entry.listed` set to the existing frames indexed earlier."""
+    """Returns the `Sources` for `given`.
+
+    Sets each `entry.listed` to the frames that an earlier command indexed and that still exist.
+    """
     sources = Sources(outputs, root, given, sides_in(outputs.folder))
     for entry in (source.entry for source in given):
         there = set(storage.list_folders(outputs.folder / entry.name))
@@ -106,7 +109,7 @@ def _held_out(sources: Sources, names: list[str], val: int, before: Lists) -> se
     is_first = not any(source.side and source.entry.listed for source in sources.all)
     chosen = held.intersection(names)
     foreign = sources.foreign()
-    # Instances of fully held-out sequences, ignoring later edits to the index files
+    # All instances of fully held-out sequences, even those that the user removed from .val.txt
     whole = {it for it in names if sources.stored.get(_sequence_of(it)) == VAL}
     size = sum(_sequence_of(name) not in foreign for name in held | whole)
     if is_first or is_other_val(val, sources.earlier_vals(), chosen, size, by_rule):

@@ -1,4 +1,4 @@
-"""Tracks the instances of each sequence in the output folder, which `data.py convert` replaces."""
+"""Finds each sequence's instances in the output folder, so `data.py convert` can replace them."""
 
 from collections.abc import Callable
 from pathlib import Path

@@ -18,7 +18,10 @@ from common.training.compiling import can_compile, report_failures
 
 
 def compile_regions(state: TrainState, cfg: Config, tell: Callable[[str], None]) -> None:
-    """Compiles the regions if `cfg.compile` is enabled. `tell` logs, now and during the run."""
+    """Compiles the regions if `cfg.compile` is enabled.
+
+    tell: the logging function. It is also called later in the run if compilation fails.
+    """
     if not (cfg.compile and can_compile(tell)):
         return
     report_failures(tell)
@@ -43,15 +46,16 @@ def _run_compiled(function: Callable[..., Any], *args: Any, **kwargs: Any) -> An
         return function(*args, **kwargs)  # an alignment without any valid point
     has_backward = torch.is_grad_enabled() and any(tensor.requires_grad for tensor in tensors)
 
-    # Do not specialize on sizes that happen to be equal, or 1, in the first call. But with
-    # backed_size_oblivious, PyTorch 2.14 fixes a backward graph's strides to the first call's.
+    # Do not specialize on sizes that happen to be equal, or 1, in the first call. But leave
+    # backed_size_oblivious off if there is a backward pass: with it, PyTorch 2.14 specializes the
+    # backward graph on the strides of the first call.
     settings = {"use_duck_shape": False}
     if hasattr(shapes, "backed_size_oblivious"):  # not in older versions of PyTorch
         settings["backed_size_oblivious"] = not has_backward
     with (
         shapes.patch(settings),  # type: ignore
         torch._dynamo.config.patch(specialize_float=True),  # type: ignore
-        # Strides also get fixed if Inductor changes a saved tensor's layout, so save only inputs
+        # Save only inputs: strides are also specialized if Inductor changes a saved tensor's layout
         autograd.patch(activation_memory_budget=0),  # type: ignore
     ):
         return _compiled(function)(*_uniform(args), **kwargs)

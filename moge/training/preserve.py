@@ -6,9 +6,9 @@ for an output is supervised by the teacher, a frozen copy of the initial weights
 still fills holes in the mask. Outputs listed in the option `preserve` ignore all labels instead.
 
 The teacher provides the mask for images without sky, the normals for images without dense depth,
-and the metric scale for images without metric depth. It nearly doubles the CPU time of a step of
-`base`, and sky is learnt slowly if it is rare. The preserved scale is the scene's width in metres,
-not its depth: if fine-tuning changes the predicted focal length, depth changes with it. plain.py
+and the metric scale for images without metric depth. On a CPU, it nearly doubles the step time of
+`base`. Sky is learnt slowly if it is rare. The preserved scale is the scene's width in metres, not
+its depth: if fine-tuning changes the predicted focal length, depth changes with it. plain.py
 follows the same rules.
 
 A custom loss function disables the protection of normals and scale. A subclass of `MoGeDataset`,

@@ -144,7 +144,7 @@ class UserObjects:
 
 
 def _read_masks(item: Item) -> np.ndarray:
-    """Returns the masks as (V, H, W) uint8. The item's may be bool, in 0..1 or in 0..255."""
+    """Returns the item's "mask" (bool, 0..1 or 0..255) as (V, H, W) uint8 in 0..255."""
     masks = item.array("mask", ("V", "H", "W"), np.float32)
     if masks.max() <= 1:
         masks *= 255

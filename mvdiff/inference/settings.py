@@ -46,7 +46,7 @@ DEFAULTS: Settings = {
 # The settings that unet/config.json can hold too, and their names there
 _IN_CONFIG = {"guidance": "guidance", "steps": "steps", "crop_size": "object_size"}
 _MEASURED = 16  # number of objects measured to estimate a data set's object size
-_SIZE_MARGIN = 0.04  # widens the measured size range, as so few objects miss the extremes
+_SIZE_MARGIN = 0.04  # widens the measured size range, because a small sample misses the extremes
 
 
 def from_config(unet_config: dict[str, Any]) -> Settings:
@@ -60,7 +60,7 @@ def for_config(settings: Settings) -> dict[str, Any]:
 
 
 def size_range(stored: Settings) -> tuple[float, float]:
-    """Returns the range of object sizes that need no rescaling: roughly those seen in training."""
+    """Returns the size range in which a centred object is not rescaled: roughly as in training."""
     if "sizes" not in stored.get("trained", {}):
         return SIZE_RANGE
     smallest, largest = stored["trained"]["sizes"]

@@ -8,7 +8,10 @@ from common.training.compiling import can_compile, report_failures
 
 
 def compile_regions(state: TrainState, cfg: Config, tell: Callable[[str], None]) -> None:
-    """Compiles the regions if `cfg.compile` is enabled. `tell` logs, now and during the run."""
+    """Compiles the regions if `cfg.compile` is enabled.
+
+    tell: the logging function. It is also called later in the run if compilation fails.
+    """
     if not (cfg.compile and can_compile(tell)):
         return
     report_failures(tell)

@@ -11,7 +11,7 @@ _LAST = f"{_BEST}/checkpoint/latest.pt"
 
 
 def keep_init(cfg: Config) -> bool:
-    """Keeps `init` for a resumed second-stage run that began from the first stage's best weights.
+    """Resets `init` to the first stage's best weights if the resumed second stage began with them.
 
     Returns whether this is such a run. Call it before creating `Run`, or repeating a command with
     `checkpoint=none` would restart the run.

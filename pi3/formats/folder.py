@@ -136,8 +136,8 @@ class RGBDFolder(sampling.Reader):
     def frames_in(self, folder: Path) -> tuple[list[tuple[str, str, str]], list[str]]:
         """Returns (image, depth, pose name) for each usable frame, and why others were skipped.
 
-        A usable frame has a finite pose. Frames are in numerical order, and paths are relative to
-        `folder`.
+        A usable frame has a finite pose, and a depth map unless the sequence has no depth folder.
+        Frames are in numerical order, and paths are relative to `folder`.
         """
         pairs = list_pairs(folder)
         poses_alone = part_of(folder, DEPTH) is None

@@ -55,7 +55,10 @@ def _listings(folder: Path) -> list[Path]:
 
 @partial(until_changed, files=_listings, size=16)
 def posed_images(folder: Path) -> list[tuple[Path, np.ndarray]]:
-    """Returns (image, groundtruth.txt row) pairs by time. A row is time, tx ty tz, qx qy qz qw."""
+    """Returns (image, groundtruth.txt row) pairs, sorted by time.
+
+    A row is time, tx ty tz, qx qy qz qw.
+    """
     rows = read_table(folder / "groundtruth.txt", 8)
     with blame(folder, "images must be named by their time in seconds"):
         images = {float(image.stem): image for image in list_images(folder)}

@@ -159,7 +159,10 @@ class UserClass(sampling.Reader):
         return sampling.without_repeats(frames, usable) if self.source.mode == "varied" else frames
 
     def likely_lengths(self) -> list[int]:
-        """Returns each sequence's frame count, using the median of the probed ones if unknown."""
+        """Estimates each sequence's frame count without reading any more data.
+
+        Sequences that were not probed get the median count of the probed ones.
+        """
         usual = median_low(self._lengths.values())
         return [self._lengths.get(index, usual) for index in self.indices]
 

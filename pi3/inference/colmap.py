@@ -11,8 +11,8 @@ There is one PINHOLE model per camera and orientation. Without refinement, it ha
 length. Each image gets its own model with --focal_per_view, or if the intrinsics clearly differ.
 Skew and lens distortion are not modelled.
 
-A point's observations are its projections into its own view and into up to 8 neighbouring views
-whose depth agrees within 3 %. So the reprojection error is 0, and says nothing about accuracy.
+A view observes the projections of its own points, and those points of its 8 nearest views that
+agree with its depth within 3 %. So the reprojection error is 0, and says nothing about accuracy.
 """
 
 import os

@@ -25,7 +25,7 @@ _LEAST_GAIN = 1e-3  # minimum reduction in misfit to accept an off-centre princi
 
 
 def sure_points(out: dict[str, np.ndarray]) -> Iterator[np.ndarray]:
-    """Yields each view's local points (h, w, 3), with NaN where not `confident` or transparent."""
+    """Yields each view's local points (h, w, 3), with NaN where transparent or not `confident`."""
     for view, points in enumerate(out["local_points"]):  # one view at a time, to save memory
         mask = np.ones(points.shape[:2], bool)
         if "conf" in out:

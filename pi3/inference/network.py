@@ -15,8 +15,8 @@ def predict(
 ) -> dict[str, Tensor]:
     """Runs the model on `images` (B, N, 3, H, W) in [0, 1], under autocast to `dtype` if given.
 
-    given: Pi3X conditions for a single scene. The output then has the length unit of the given
-    depth or poses.
+    given: Pi3X conditions for a single scene. If `given.keeps_unit`, the output has the length unit
+    of the given depth or poses.
     """
     known = [given.conditions(images.device)] if given else []  # in float32
     # Autocast's cache would hold a second copy of the weights

@@ -56,7 +56,7 @@ def refine(
     images: each (H, W, 3) uint8.
     camera_ids: views with equal ids share a focal length. By default, equal-sized images do.
     whole: the shape of the images that the network saw uncropped; by default the first one's.
-    intrinsics: known (3, 3) intrinsics of each view's point map, or None. Known ones stay fixed.
+    intrinsics: (3, 3) for each view's point map, with None where unknown. Known ones stay fixed.
     warn: called with a message if the camera model does not fit, or if the images do not determine
         a focal length. None skips these checks and saves their time.
 

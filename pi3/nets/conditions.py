@@ -135,8 +135,9 @@ def relative_poses(
 ) -> Tensor:
     """Returns `poses` (B, N, 4, 4) relative to the first view in `mask`.
 
-    Translations are divided by `unit`, (B,) or a scalar. If a scene has no depth (`with_depth`,
-    (B,)) and its cameras move, their mean distance to the first camera is scaled to 1 / factor.
+    Translations are divided by `unit`, (B,) or a scalar. If a scene has no depth and its cameras
+    move, their mean distance to the first camera is scaled to 1 / factor.
+    with_depth: (B,), whether each scene has depth. None means that no scene has.
     """
     scenes = torch.arange(len(poses), device=poses.device)
     first = mask.int().argmax(1)

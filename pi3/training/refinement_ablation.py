@@ -42,7 +42,7 @@ def refinement_of(state: TrainState, sets: dict[str, Mixture], cfg: Config) -> R
 
     def describe(settings: Settings) -> str:
         pixels, final = _pixels(state, settings), _pixels(state, {})
-        # Tolerate a different aspect ratio, rounded to whole patches
+        # Rounding to whole patches changes the pixel count slightly at another aspect ratio
         is_same = math.isclose(pixels, final, rel_tol=0.2)
         return f"{(final if is_same else pixels) / 1000:.0f}k pixels per view"
 

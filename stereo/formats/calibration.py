@@ -163,9 +163,9 @@ def without_words(content: dict[str, Any]) -> dict[str, Any]:
 def choose(
     sections: list[Section], size: tuple[int, int] | None, name: str | None = None
 ) -> list[Section]:
-    """Returns the cameras calibrated for `size` (all cameras if there are none), left one first.
+    """Returns the cameras calibrated for `size`, the left one first.
 
-    Raises ValueError if the file has several image sizes and none of them is `size`.
+    If no camera matches, returns all cameras, or raises ValueError if they differ in image size.
     """
     found = numbered([section for section in sections if has_camera(section)])
     if not found:

@@ -95,9 +95,10 @@ def _nearest(places: np.ndarray, length: int) -> np.ndarray:
 def _point_at(
     rows: np.ndarray, columns: np.ndarray, points: np.ndarray, matrix: np.ndarray
 ) -> None:
-    """Updates `rows` and `columns` in place, so that crop pixels hit by a point read from it.
+    """Makes each point the source of the crop pixel that it lands on.
 
-    If several points land on one pixel, the one with the largest disparity wins.
+    Updates `rows` and `columns` in place. If several points land on one pixel, the one with the
+    largest disparity wins.
     """
     y, x = np.nonzero(points)
     new_x = np.rint((x - matrix[0, 2]) / matrix[0, 0]).astype(int)

@@ -41,7 +41,8 @@ def check_outputs(
 
     pixels: the total over all pairs, to estimate the disk space.
     job: see `job_of`.
-    weights: the weights file. If given, each pair gets its own job digest.
+    weights: the weights file. If given, it replaces `job` in each pair's digest, which then does
+        not depend on the other pairs.
     """
     inputs = [*(file for pair in pairs for file in (pair.left, pair.right)), args.intrinsics]
     results = Outputs(args.out, "stereo/infer.py", inputs, args.overwrite)

@@ -133,7 +133,10 @@ def seen_from_right(piece: Piece) -> Piece:
 
 
 def compose(pieces: list[Piece]) -> tuple[np.ndarray, np.ndarray]:
-    """Composites `pieces` by depth. Returns the downsampled image (H, W, 3) uint8 and disparity."""
+    """Returns the image (H, W, 3) uint8 and disparity (H, W) of `pieces`, at the final size.
+
+    At each pixel the nearest piece is visible.
+    """
     colour, _, disparity = (part.copy() for part in pieces[0])
     for piece in pieces[1:]:
         wins = cv2.bitwise_and(piece.shape, cv2.compare(piece.disparity, disparity, cv2.CMP_GT))

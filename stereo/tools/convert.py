@@ -40,7 +40,7 @@ _REQUIRED = {key: _DEFAULTS[key] for key in _SIZES} | {"n_downsample": 2, "mixed
 _COPIED = (*_REQUIRED, "valid_iters", "low_memory", "corr_implementation", "slow_fast_gru")
 # Arguments for which the official code supports only the default value
 _FIXED = ("hidden_dims", "n_gru_layers", "volume_dim", "cnn_dims", "cnn_depths")
-# Arguments that may have any value: the official code reads them, or they only affect training
+# Arguments that the official code reads from cfg.yaml, or that only affect training
 _SAME = ("vit_size", "max_disp", "corr_levels", "corr_radius", "checkpointing", "bn_frozen")
 _OVER_HEADS = "note: these weights attend over heads: use official code after commit b5de537"
 _OVER_DISPARITIES = (

@@ -18,7 +18,7 @@ _TERM = {"function": "initial_disparity_loss", "weight": 1.0}
 
 
 def add_if_missing(cfg: config.Config, run: Run) -> None:
-    """Adds the term to a new run from scratch. Other runs keep their loss and get a warning."""
+    """Adds the term to a run from scratch, or to a resumed run that had it. Otherwise warns."""
     rows = {label: row for label, row in cfg.loss.items() if any(map(_counts, row.values()))}
     terms = [term for row in rows.values() for term in row.values()]
     if any(_NAME in row for row in rows.values()) or any(_reads_it(it, cfg) for it in terms):

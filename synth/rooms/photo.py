@@ -47,7 +47,7 @@ def develop(light: np.ndarray, film: Film, exposure: float, rng: Rng) -> np.ndar
     x = x + film.noise * np.sqrt(x.clip(0) * 0.18 + 0.002) * 1.5 * grain
     grey = x.mean(-1, keepdims=True)
     x = (grey + film.colour * (x - grey)).clip(0)
-    # Tone curve: contrast, then a soft shoulder that keeps values below 0.18 and saturates at 1
+    # Tone curve: contrast, then a soft shoulder. It is the identity up to 0.18 and saturates at 1
     x = (0.18 * (x / 0.18) ** film.contrast).clip(0)
     x = np.where(x < 0.18, x, 0.18 + 0.82 * np.tanh((x - 0.18) / 0.82))
     x = np.where(x < 0.0031, 12.92 * x, 1.055 * x.clip(1e-6) ** (1 / 2.4) - 0.055)

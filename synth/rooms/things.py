@@ -1,4 +1,4 @@
-"""Small clutter objects. Each function takes a random generator and builds one around (0, 0)."""
+"""Small clutter objects. Each function takes a random generator and builds an object at (0, 0)."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

@@ -15,7 +15,10 @@ Pose = Callable[[np.ndarray], Camera]  # cam_to_world -> camera
 
 
 def glance(scene: Triangles, camera: Camera) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """Casts the COARSE ray grid. Returns depth (N,), body (N,; -1 for sky) and direction (N, 3)."""
+    """Casts the COARSE ray grid.
+
+    Returns depth (N,), body index (N,), which is -1 for the sky, and direction (N, 3).
+    """
     x, y = COARSE[0] / camera.width, COARSE[1] / camera.height
     numbers = (camera.fx * x, camera.fy * y, camera.cx * x, camera.cy * y)
     small = Camera(*COARSE, *numbers, camera.cam_to_world)
@@ -27,7 +30,7 @@ def glance(scene: Triangles, camera: Camera) -> tuple[np.ndarray, np.ndarray, np
 def worth(depth: np.ndarray, body: np.ndarray, near: float) -> float:
     """Scores a view by its variety of bodies and depths.
 
-    Returns -1 if the view is mostly sky or anything is closer than `near`.
+    Returns -1 if over 65 % of the view is sky, or anything is closer than `near`.
     """
     known = np.isfinite(depth)
     if known.mean() < 0.35 or depth.min() < near:
@@ -76,7 +79,7 @@ def walk(
 ) -> list[Camera]:
     """Returns cameras on a smooth path, each seeing at least a third of what the first one sees.
 
-    reach: length of the path, as a fraction of the median depth.
+    reach: maximum length of the path, as a fraction of the median depth.
     drift: how far the look-at point moves, as a fraction of the median depth.
     askew: standard deviation of the camera's roll, in radians.
     """

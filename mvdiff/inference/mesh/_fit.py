@@ -185,7 +185,7 @@ def _optimize(
         points = cameras.unproject(coordinates).detach()
         hits = trace(grid, points, cameras.backward, jitter=rng.random())
 
-        # Projecting again adds a gradient to `coordinates`: only the silhouette loss moves cameras
+        # Reprojecting gives `coordinates` with a gradient. Only the silhouette loss moves cameras
         to_outline = look_up(targets.outlines, cameras.project(points))[..., 0] / grid.cell
         normals = look_up(targets.normals, coordinates) * hits.found[..., None]
         eikonal, roughness = _regularizers(grid.distances, stage.ridge_power)

@@ -16,7 +16,8 @@ IMAGE_WIDTH = 1.35  # scene units that an image covers
 # (V, 3, 3): the columns are each camera's right, up and backward axes, in the front camera's axes
 CAMERAS = normal_rotations("front")
 
-LENGTH_TOLERANCE = 0.05  # an outline normal with a larger length error is blended with background
+# An outline normal whose length is further from 1 than this contains background, and is discarded
+LENGTH_TOLERANCE = 0.05
 MIN_FACING = 0.8  # warn if a smaller fraction of the normals face their camera
 MIN_OVERLAP = 0.5  # warn if the mirrored masks of opposite views have a lower IoU
 HEIGHT_TOLERANCE = 0.2  # warn if the object's height varies between views by a larger fraction
