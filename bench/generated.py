@@ -14,6 +14,7 @@ This uses private parts of PyTorch, and was written for 2.14.
 import contextlib
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
@@ -72,8 +73,8 @@ def generating() -> Iterator[Code]:
         (CachingAutotuner, "precompile", lambda self, *args, **options: code.kernels.append(self)),
         (CachingAutotuner, "run", _launch),
         # The generated code calls these helpers, which bypass the dispatcher
-        (guards, "_empty_strided_cuda", _allocator("cuda")),
-        (guards, "_empty_strided_cpu", _allocator("cpu")),
+        (guards, "_empty_strided_cuda", partial(_allocate, "cuda")),
+        (guards, "_empty_strided_cpu", partial(_allocate, "cpu")),
         (guards, "_reinterpret_tensor", _reinterpret),
         (guards, "assert_alignment", nothing),
         (guards, "assert_size_stride", nothing),
@@ -122,11 +123,8 @@ def _launch(kernel: Any, *args: Any, **options: Any) -> None:
     torch.ops.bench.triton_kernel([value for value in args if isinstance(value, Tensor)])
 
 
-def _allocator(device: str) -> Callable[..., Tensor]:
-    def allocate(size: tuple, stride: tuple, dtype: torch.dtype) -> Tensor:
-        return torch.empty_strided(size, stride, dtype=dtype, device=device)
-
-    return allocate
+def _allocate(device: str, size: tuple, stride: tuple, dtype: torch.dtype) -> Tensor:
+    return torch.empty_strided(size, stride, dtype=dtype, device=device)
 
 
 def _reinterpret(tensor: Tensor, size: tuple, stride: tuple, offset: int = 0) -> Tensor:

@@ -1,6 +1,7 @@
 """The options that all five trainers share, translated to the keys of configs/default.yaml."""
 
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 
 from common import config
@@ -134,10 +135,6 @@ def _required(cfg: Config) -> list[str]:
     return ["model.input_size"]
 
 
-def _ancestor(name: str) -> str:
-    return ancestor_of(name, Path(__file__).parent)
-
-
 def _usual(cfg: Config) -> Usual:
     memory = cfg.val.memory_size, "set val.memory_size"
     threshold = cfg.model.visibility_threshold, "set model.visibility_threshold"
@@ -150,5 +147,6 @@ def _usual(cfg: Config) -> Usual:
     }
 
 
+_ancestor = partial(ancestor_of, folder=Path(__file__).parent)
 _KEYS = ("encoder_lr", "freeze_encoder")
 SHARED = config.Shared(_KEYS, _translate, _HINTS, _ancestor, _required, _usual)

@@ -49,8 +49,9 @@ def total_loss(
         "candidates": uncertainty_loss(out["candidate_uncertainty"], out["candidates"], *each),
     }
     if "visibility_weight" in batch:
-        labels = visible, scored, batch["visibility_weight"]
-        terms["visibility"] = _weighted_visibility_loss(out["visibility"], *labels)
+        logit = out["visibility"].float()
+        loss = F.binary_cross_entropy_with_logits(logit, visible.float(), reduction="none")
+        terms["visibility"] = masked_mean(batch["visibility_weight"] * loss, scored)
     losses = {name: weights[name] * term for name, term in terms.items()}
     losses["loss"] = sum(losses.values())
     return losses
@@ -82,13 +83,6 @@ def with_balanced_visibility(out: dict, batch: dict, threshold: float | Tensor) 
     is_unsure = (out["visibility"].float() - _MARGIN).sigmoid() < threshold
     weight = torch.where(visible, (1 - _HIDDEN) * is_unsure, _HIDDEN / share.clamp(min=0.01))
     return batch | {"visibility_weight": torch.where(scored & (share < _RARE), weight, 1.0)}
-
-
-def _weighted_visibility_loss(
-    logit: Tensor, visible: Tensor, scored: Tensor, weight: Tensor
-) -> Tensor:
-    loss = F.binary_cross_entropy_with_logits(logit.float(), visible.float(), reduction="none")
-    return masked_mean(weight * loss, scored)
 
 
 def masked_mean(value: Tensor, mask: Tensor) -> Tensor:

@@ -511,7 +511,9 @@ class Tracker:
     def look(self, points: ArrayLike | Tensor) -> tuple[Tensor, Tensor]:
         """Points in the frame seen last, (1, N, 2) in the network's pixels, and their tokens."""
         size = self.model.input_size
-        points = _as_tensor(points, self.features.device)
+        if not isinstance(points, Tensor):
+            points = torch.from_numpy(np.array(points, np.float32))
+        points = points.to(self.features.device)
         points = points.reshape(1, len(points), 2)
         try:
             check_points(at_frame(0, points[0].detach().float().cpu()).numpy(), *self.size)
@@ -585,12 +587,6 @@ def _as_mask(remove: ArrayLike | Tensor | None, count: int, device: torch.device
     if values.dtype != bool and may_be_indices:
         warnings.warn(f"remove is read as a mask, not as indices: {remedy}", stacklevel=4)
     return torch.from_numpy(values.astype(bool)).to(device)
-
-
-def _as_tensor(values: ArrayLike | Tensor, device: torch.device) -> Tensor:
-    if not isinstance(values, Tensor):
-        values = torch.from_numpy(np.array(values, np.float32))
-    return values.to(device)
 
 
 def compile_step(

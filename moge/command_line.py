@@ -1,6 +1,7 @@
 """The options that all five trainers share, translated to the keys of configs/default.yaml."""
 
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -225,9 +226,6 @@ def _required(cfg: Config) -> list[str]:
     return inherited(cfg, keys)
 
 
-def _ancestor(name: str) -> str:
-    return ancestor_of(name, Path(__file__).parent)
-
-
+_ancestor = partial(ancestor_of, folder=Path(__file__).parent)
 _KEYS = ("data.root", "val.root", "encoder_lr", "weight_decay")
 SHARED = config.Shared(_KEYS, _translate, _HINTS, _ancestor, _required)

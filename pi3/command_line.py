@@ -1,6 +1,7 @@
 """The options that all five trainers share, translated to the keys of configs/default.yaml."""
 
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -125,10 +126,6 @@ def idle_options(cfg: Config) -> Iterator[Idle]:
         yield "betas", "cycle_momentum sets the first beta"
 
 
-def _ancestor(name: str) -> str:
-    return ancestor_of(name, Path(__file__).parent)
-
-
 def _required(cfg: Config) -> list[str]:
     keys = ["data.image_num_range", "betas"]
     keys += [] if cfg.data.resolution else ["data.pixel_count_range", "data.aspect_ratio_range"]
@@ -154,5 +151,6 @@ def _convert(name: str, value: Any) -> tuple[str, Any]:
     return name, value
 
 
+_ancestor = partial(ancestor_of, folder=Path(__file__).parent)
 _KEYS = ("data.root", "val.root", _RANDOM)
 SHARED = config.Shared(_KEYS, _translate, _HINTS, _ancestor, _required, _usual, _convert)

@@ -186,18 +186,16 @@ def _open_model(
     """The network, and the most pixels of an image."""
     if args.onnx:
         model = OnnxPi3(args.onnx, args.device)
-        pixel_limit = model.pixel_limit
     else:
         with phase("load the weights"):
             model = load_model(args.checkpoint, "cpu" if dtype else device)
         if dtype:
             model = round_weights(model, dtype, bool(args.conditions)).to(device)
-        pixel_limit = model.pixel_limit
     if args.conditions and not isinstance(model, Pi3X):
         raise ValueError("--conditions is for Pi3X: add --checkpoint x")
     if _fixed_size(model):
-        return model, pixel_limit
-    return model, args.pixel_limit or pixel_limit
+        return model, model.pixel_limit
+    return model, args.pixel_limit or model.pixel_limit
 
 
 def _fixed_size(model: Pi3 | OnnxPi3) -> tuple[int, int] | None:

@@ -1,6 +1,7 @@
 """The options that all five trainers share, translated to the keys of configs/default.yaml."""
 
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -126,10 +127,6 @@ def warn_of_sparse_sets(cfg: Config, sources: Iterable[Any], warn: Callable[[str
             warn(f"WARNING: {fault}, whose dense labels outweigh it in a batch: {remedy}")
 
 
-def _ancestor(name: str) -> str:
-    return ancestor_of(name, Path(__file__).parent)
-
-
 def _required(cfg: Config) -> list[str]:
     sizes = ["model.hidden_dims", "model.cnn_dims", "model.cnn_depths"]
     return inherited(cfg, ["image_augmentation"]) + sizes
@@ -146,5 +143,6 @@ def _usual(cfg: Config) -> Usual:
     return usual
 
 
+_ancestor = partial(ancestor_of, folder=Path(__file__).parent)
 _KEYS = ("data.root", "val.root", "encoder_lr")
 SHARED = config.Shared(_KEYS, _translate, _HINTS, _ancestor, _required, _usual)

@@ -100,7 +100,9 @@ def main() -> None:
     pixels = sum(width * height for width, height in filter(None, sizes.values()))
     weights = args.onnx or find_weights(file_of(args.checkpoint))
     settings = choose_settings(args, {} if args.onnx else stored_settings(weights))
-    outputs = check_outputs(args, pairs, pixels, _job(args, pairs, weights), weights)
+    images = [file for pair in pairs for file in (pair.left, pair.right)]
+    job = job_of(args, filter(None, [weights, args.intrinsics, *images]))
+    outputs = check_outputs(args, pairs, pixels, job, weights)
     tell_unused(_unused_options(args) | unused_amp(args, device))
 
     dtype = dist.autocast_dtype(args.amp, device) if device.type == "cuda" else None
@@ -229,11 +231,6 @@ def _camera_of(args: argparse.Namespace, pair: Pair, size: tuple[int, int]) -> d
         return None
     given = args.intrinsics_size, args.baseline, tell_once, args.camera
     return read_camera(args.intrinsics, pair.name, size, *given)
-
-
-def _job(args: argparse.Namespace, pairs: list[Pair], weights: str | Path) -> str:
-    images = [file for pair in pairs for file in (pair.left, pair.right)]
-    return job_of(args, filter(None, [weights, args.intrinsics, *images]))
 
 
 def _unused_options(args: argparse.Namespace) -> dict[str, str]:

@@ -161,11 +161,9 @@ def _target(path: Path, earlier: Path) -> Path:
 
 def _link_or_copy(path: Path, target: Path) -> None:
     if path.suffix == ".pt":
-        try:
+        with suppress(OSError):  # some file systems have no hard links
             os.link(path, target)
             return
-        except OSError:  # some file systems have no hard links
-            pass
     if path.suffix == ".zip":  # an archive of the code may be private
         target.touch(path.stat().st_mode & 0o666 | 0o600)
     shutil.copyfile(path, target)  # do not copy the permissions: the source may be read-only

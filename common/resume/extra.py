@@ -87,7 +87,8 @@ def load(extra: Mapping[str, Any], stored: Mapping[str, list[Any]], warn: _Warn)
             # Copy the tensors, so that they are not memory-mapped from the checkpoint file
             _unwrapped(part).load_state_dict(copy.deepcopy(state))
         except (RuntimeError, ValueError, KeyError) as error:
-            fault = f"state.extra[{name!r}] does not fit the checkpoint ({_one_line(error)})"
+            reason = " ".join(str(error).split())[:300]
+            fault = f"state.extra[{name!r}] does not fit the checkpoint ({reason})"
             raise ValueError(f"{fault}: to start it anew, give it another name") from error
         loaded.append(part)
     return loaded
@@ -172,7 +173,3 @@ def _digest(value: Any) -> Any:
         return value
     content = value.detach().to_dense().contiguous().reshape(-1).view(torch.uint8).numpy()
     return value.shape, value.dtype, hashlib.sha256(content.data).hexdigest()
-
-
-def _one_line(error: Exception) -> str:
-    return " ".join(str(error).split())[:300]

@@ -73,8 +73,7 @@ def examine(
     """
     if not scope.all:
         return verdict.sample(count, some, SCENES, run)
-    parts = [list(range(at, min(at + together, count))) for at in range(0, count, together)]
-    return collect(_map(some, parts, scope), count)
+    return collect(_map(some, count, together, scope), count)
 
 
 def read_all(
@@ -93,8 +92,8 @@ def read_all(
             return None, caught(error)
 
     together = min(max(count // (4 * (scope.workers or cores())), 1), 64)
-    parts = [list(range(at, min(at + together, count))) for at in range(0, count, together)]
-    outcomes = chain.from_iterable(_map(lambda items: list(map(attempt, items)), parts, scope))
+    some = lambda items: list(map(attempt, items))
+    outcomes = chain.from_iterable(_map(some, count, together, scope))
     results, unusable = [], {}
     for item, (result, error) in enumerate(progress_bar(outcomes, "check", count, unit=unit)):
         if error is not None:
@@ -105,8 +104,9 @@ def read_all(
 
 
 def _map(
-    some: Callable[[list[int]], list[T]], parts: list[list[int]], scope: Scope
+    some: Callable[[list[int]], list[T]], count: int, together: int, scope: Scope
 ) -> Iterator[list[T]]:
+    parts = [list(range(at, min(at + together, count))) for at in range(0, count, together)]
     workers = min(scope.workers or cores(), len(parts))
     if workers <= 1 or not CAN_FORK:
         yield from map(some, parts)

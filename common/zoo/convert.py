@@ -7,11 +7,12 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
+import torch
 from torch import Tensor
 
 from ..config import parser
 from ..files.mapped import save_safetensors
-from ..files.outputs import Item, Outputs, add_overwrite, check_file
+from ..files.outputs import Item, Outputs, add_overwrite, check_file, replacing
 from ..runtime.shell import command
 from ..runtime.words import plural
 from ..weights import read_tensors, read_weights
@@ -105,6 +106,17 @@ def writing(args: argparse.Namespace, name: str, *others: str) -> Iterator[Path]
     outputs.check([item])
     with outputs.staging(item) as stage:
         yield stage / name
+
+
+def save(path: Path, weights: dict[str, Tensor], metadata: dict, content: dict) -> None:
+    """Saves `weights` and `metadata` if `path` ends in .safetensors, or else pickles `content`."""
+    if path.suffix == ".safetensors":
+        # Clone: safetensors rejects shared tensors, and some norm layers have two names
+        tensors = {name: value.contiguous().clone() for name, value in weights.items()}
+        save_safetensors(tensors, path, {key: json.dumps(value) for key, value in metadata.items()})
+        return
+    with replacing(path) as new:
+        torch.save(content, new)
 
 
 def refuse_run(folder: Path) -> None:

@@ -9,7 +9,6 @@ python lbm/tools/convert.py -i workspace/lbm -o mine.safetensors --lora_only    
 python lbm/tools/convert.py -i lbm.pt --lora mine.safetensors -o merged.pt
 """
 
-import json
 import sys
 from importlib.util import spec_from_file_location
 from pathlib import Path
@@ -19,11 +18,7 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
     __package__ = f"{Path(__file__).resolve().parents[1].name}.tools"
     __spec__ = spec_from_file_location(f"{__package__}.convert", __file__)
 
-import torch
-
 from common import dist
-from common.files.mapped import save_safetensors
-from common.files.outputs import replacing
 from common.zoo import card, convert
 
 from ..eval import MEASURES
@@ -51,12 +46,7 @@ def main() -> None:
     weights, about = convert.read(args)
     about = {key: about[key] for key in ("config", "inference", "provenance") if key in about}
     with convert.writing(args, "lbm.pt") as path:
-        if path.suffix == ".safetensors":
-            tensors = {name: value.contiguous().clone() for name, value in weights.items()}
-            save_safetensors(tensors, path, {key: json.dumps(about[key]) for key in about})
-        else:
-            with replacing(path) as new:
-                torch.save({"model": weights} | about, new)
+        convert.save(path, weights, about, {"model": weights} | about)
     print(f"{args.output}: {len(weights)} tensors, no optimizer state")
     lines = _differences(about.get("config", {}), about.get("inference", {}))
     convert.finish(args, _SYSTEM, _LOADING, [f"WARNING: {line}" for line in lines])

@@ -315,7 +315,7 @@ def _write_video(
     frames, name = converted.frames, converted.name_of(folder)
     faults = []
     if trained and not starts:
-        reason = _why_none(visible[:trained].any(1), frames)
+        reason = _why_none(visible[:trained].any(1))
         faults.append(f"{folder}: no training clip of {frames} frames: {reason}")
         if name in converted.earlier and not converted.outputs.overwrite:
             raise ValueError(faults[0])
@@ -364,7 +364,7 @@ def _starts(shown: np.ndarray, frames: int, stride: int) -> list[int]:
     return usable[places[places < len(usable)]].tolist()
 
 
-def _why_none(shown: np.ndarray, frames: int) -> str:
+def _why_none(shown: np.ndarray) -> str:
     if not shown.any():
         return "no point is visible in the training frames: check `visible` in tracks.npz"
     first = int(shown.argmax())

@@ -6,7 +6,6 @@ python moge/tools/convert.py -i workspace/moge -o mine.safetensors --lora_only  
 python moge/tools/convert.py -i model.pt --lora mine.safetensors -o merged.pt
 """
 
-import json
 import sys
 from importlib.util import spec_from_file_location
 from pathlib import Path
@@ -16,11 +15,7 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
     __package__ = f"{Path(__file__).resolve().parents[1].name}.tools"
     __spec__ = spec_from_file_location(f"{__package__}.convert", __file__)
 
-import torch
-
 from common import dist
-from common.files.mapped import save_safetensors
-from common.files.outputs import replacing
 from common.zoo import card, convert
 
 from ..eval import MEASURES
@@ -86,13 +81,8 @@ def main() -> None:
     arguments = _in_official_form(arguments_of(about, args.input))
     stored = {"provenance": args.provenance} if args.provenance else {}
     with convert.writing(args, "model.pt") as path:
-        if path.suffix == ".safetensors":
-            tensors = {name: value.contiguous().clone() for name, value in weights.items()}
-            stored["config"] = arguments
-            save_safetensors(tensors, path, {key: json.dumps(stored[key]) for key in stored})
-        else:
-            with replacing(path) as new:
-                torch.save({"model_config": arguments, "model": weights} | stored, new)
+        content = {"model_config": arguments, "model": weights} | stored
+        convert.save(path, weights, stored | {"config": arguments}, content)
     print(f"{args.output}: {len(weights)} tensors, no optimizer state")
 
     version = kind_and_arguments(arguments)[0].version

@@ -7,7 +7,6 @@ python stereo/tools/convert.py -i workspace/stereo -o mine.safetensors --lora_on
 python stereo/tools/convert.py -i model.pth --lora mine.safetensors -o merged/model.pth
 """
 
-import json
 import sys
 from importlib.util import spec_from_file_location
 from pathlib import Path
@@ -17,12 +16,9 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
     __package__ = f"{Path(__file__).resolve().parents[1].name}.tools"
     __spec__ = spec_from_file_location(f"{__package__}.convert", __file__)
 
-import torch
 import yaml
 
 from common import config, dist
-from common.files.mapped import save_safetensors
-from common.files.outputs import replacing
 from common.files.set_aside import rename_unused
 from common.zoo import card, convert
 from common.zoo.find import find_weights
@@ -72,17 +68,6 @@ def _network(cfg: dict) -> dict:
     return {key: cfg.get(key, default) for key, default in _DEFAULTS.items()}
 
 
-def _write(path: Path, weights: dict[str, torch.Tensor], stored: dict, progress: dict) -> None:
-    """Saves the weights with their metadata. The suffix of `path` selects the format."""
-    if path.suffix == ".safetensors":
-        # Clone: safetensors rejects shared tensors, and some norm layers have two names
-        tensors = {name: value.contiguous().clone() for name, value in weights.items()}
-        save_safetensors(tensors, path, {key: json.dumps(value) for key, value in stored.items()})
-        return
-    with replacing(path) as new:
-        torch.save({"model": weights} | stored | progress, new)
-
-
 def _differences(network: dict, inference: dict) -> list[str]:
     """Returns one message for each reason why the official code would give different results."""
     added = network.keys() - {*_FIXED, *_SAME, "legacy_head_attention"}  # user-added arguments
@@ -121,7 +106,7 @@ def main() -> None:
     stored = {"config": arguments} | ({"inference": inference} if inference else {})
     stored |= {"provenance": args.provenance} if args.provenance else {}
     with convert.writing(args, "model_best_bp2.pth", "cfg.yaml") as path:
-        _write(path, weights, stored, progress)
+        convert.save(path, weights, stored, {"model": weights} | stored | progress)
         if cfg != existing:
             if existing and b"#" in beside.read_bytes():
                 print(f"{beside} gets new keys; its comments are kept in {rename_unused(beside)}")
