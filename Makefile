@@ -81,7 +81,8 @@ test-all: .venv/ready
 # The former name of test-rest
 test-repetitions: test-rest
 
-# The smoke tests on the lower bounds of requirements.txt, and on the newest releases.
+# Times below are for 2 cores of an AMD EPYC, or * of a Xeon.
+# The smoke tests on the lower bounds of requirements.txt, and on the newest releases: 11 GB, 5 minutes.
 # A Python is a version, which uv finds or downloads, or the path of an interpreter.
 OLDEST_PYTHON ?= 3.10
 NEWEST_PYTHON ?= 3.14
@@ -99,22 +100,25 @@ test-versions: .venv/uv
 test-long: .venv/ready
 	$(PYTEST) -m "slow and not very_slow and not blender"
 
+# Exports at the published sizes, MoGe-2 with the real DINOv2-L, and 2,000 steps of each trainer: 11 GB of memory, 66 minutes.
 # One test at a time, as an export at the published size needs much memory
 test-very-long: .venv/ready
 	$(PY) -m pytest -m very_slow
 
-# Blender's package needs Python 3.11 and an older NumPy, so it gets its own environment
+# Blender's package needs Python 3.11 and an older NumPy, so it gets its own environment of 7 GB. 3 minutes
 ROOMS = .venv/rooms/bin/python
 test-blender:
 	@test -x $(ROOMS) || python3.11 -m venv .venv/rooms
 	$(ROOMS) -m pip install -q --disable-pip-version-check -r requirements-rooms.txt pyyaml pytest pytest-xdist pytest-timeout
 	$(ROOMS) -m pytest -m blender tests/synth/test_synth_rooms.py
 
-# Installs Wine, and Python for Windows with the wheels: see tests/windows/python.sh
+# Installs Wine, and Python for Windows with 2 GB of wheels: see tests/windows/python.sh.
+# Needs Debian or Ubuntu, and micromamba. Under 15 minutes
 test-windows: .venv/ready
 	$(PY) tests/windows/check.py
 
-# Installs SLURM, and runs job.sh on two nodes that share this machine's loopback. Needs root or sudo
+# Installs SLURM, and runs job.sh on two nodes that share this machine's loopback.
+# Needs Debian or Ubuntu, and root or sudo. 14 minutes *
 test-slurm: .venv/ready
 	bash tests/slurm/isolated.sh $(PY) -m pytest -vv --durations=0 tests/slurm/check.py
 
@@ -136,13 +140,15 @@ quick-%: .venv/ready
 	@$(PYTEST) -m "not slow and not rule" -k "$* or not (lbm or stereo or moge or pi3 or mvdiff)" \
 		$(sort $(wildcard tests/$*/test_*.py) $(SHARED) $(MENTIONING))
 
-# Much of common/ is tested through the five systems, so their shared tests all run
+# Much of common/ is tested through the five systems, so their shared tests all run. 13 minutes
 quick-common: .venv/ready
 	@$(PYTEST) -m "not slow and not rule" tests/common $(SHARED)
 
+# Feeds damaged files to every reader for ten minutes
 fuzz: .venv/ready
 	$(PY) tests/stress/fuzz.py --seconds 600
 
+# Kills each trainer at 50 random moments
 stress: .venv/ready
 	set -e; for system in lbm stereo moge pi3 mvdiff; do $(PY) tests/stress/kill.py --system $$system --kills 50; done
 

@@ -1,6 +1,13 @@
 """Cases that repeat a test with another trainer, version or variant.
 
 `make test` leaves them out, and `make test-rest` runs them, together with the `expensive` tests.
+
+`make test` has to stay short. Use the smallest network and images that show the fault, run scripts
+in the test process (`runs.script`) unless the process itself is tested, and keep one case of a
+shared behaviour: mark the others as repetitions. Mark a test `expensive` if a case takes over half
+a second of CPU time, with its share of the fixtures. Mark long versions `slow`; above about three
+minutes, `very_slow` as well. Tests run in any order: one that needs a download asks for it with the
+`fetch` fixture.
 """
 
 import pytest

@@ -1,4 +1,12 @@
-"""Networks and losses inside someone else's program. The rules themselves are in contract.py."""
+"""Networks and losses inside someone else's program. The rules themselves are in contract.py.
+
+Files are read as they are now. What is cached from a file is renewed when that changes, and a new
+data set object builds your class again. Only a running training keeps what it has read. A series of
+16-bit frames has one brightness, which is measured again when frames are added.
+
+`fuse_modules` needs the exact type, so first set `norm.__class__ = torch.nn.BatchNorm3d` on
+stereo's `VolumeNorm` layers; results stay the same.
+"""
 
 import copy
 import pickle

@@ -5,6 +5,8 @@ input that lies there up to rounding falls on one side in the official run, and 
 here. Float64 does not help: the golden values keep their side, and some inputs are on the kink
 exactly, such as the L1 error of the point that sets Pi3's scale. So a case that fails is run
 again with such inputs on their other side, and must then pass with the same tolerances.
+
+To imitate other processors, set MKL_CBWR=COMPATIBLE, or ATEN_CPU_CAPABILITY to default or avx2.
 """
 
 from collections.abc import Callable

@@ -3,6 +3,11 @@
 git worktree add --detach CHECKOUT VERSION
 python tests/released/make.py CHECKOUT VERSION [SYSTEM ...]       once VERSION is in archives.py
 
+To add a version, list it in archives.py, and run this, outputs.py, results.py and converted.py on a
+checkout of it. They store only archives whose content has changed. Then raise the version in
+pyproject.toml and common/__init__.py, and start its section in CHANGELOG.md. With CHECKOUT=FOLDER,
+test_released_programs.py runs its programs on another version.
+
 VERSION/SYSTEM/ holds
     config.yaml     configs/tiny.yaml of that version, as a user would have copied it
     command.txt     the words after `python`, with {home} for that folder, {data} and {run}
