@@ -336,7 +336,9 @@ def write_plans(names: list[str]) -> None:
         words = [*recipe_words(name), *recipe.paper]
         result = plan(recipe.system, words, "h100", recipe.gpus)
         result["with_compile"] = _count_compiled(recipe.system, words, recipe.gpus)
-        result["estimate"] = _estimate(name)
+        cfg = read_config(recipe.system, recipe_words(name))  # the step that bench.py times
+        probe, _ = imagine(recipe.system, cfg, launches=True)
+        result["estimate"] = {"kernels_s": sum(seconds_by_line(probe).values())}
         plans = read_plans() | {name: result}  # another process may count other recipes
         lines = [f'"{key}": {json.dumps(value)}' for key, value in plans.items()]
         PLANS.write_text("{\n" + ",\n".join(lines) + "\n}\n", encoding="utf-8")
@@ -364,13 +366,6 @@ def _launch_table(plans: dict[str, dict]) -> str:
         cells += [str(way["waits"]), f"{way['kernels_s']:.2f}"]
         table += f"| {' | '.join([*cells, limit(way), without_checkpointing(result)])} |\n"
     return table
-
-
-def _estimate(name: str) -> dict[str, float]:
-    """Estimated seconds of an H100's kernels in the eager step that `bench.py NAME` times."""
-    system = RECIPES[name].system
-    probe, _ = imagine(system, read_config(system, recipe_words(name)), launches=True)
-    return {"kernels_s": sum(seconds_by_line(probe).values())}
 
 
 def read_plans() -> dict[str, dict]:

@@ -361,7 +361,7 @@ class Logger:
         batch: on the host, with the lists "path" and, of a mixture, "set".
         """
         if not len(self._losses) and data.has_unit_range(batch):  # only the first batch
-            self.text("WARNING: the batch has images in 0..1, but train_step expects 0..255")
+            self.text("WARNING: the batch has images in 0..1, but the unedited step expects 0..255")
         values = loss.detach().reshape(1)
         if each is not None:
             values = torch.cat([values, each.detach()])

@@ -736,10 +736,10 @@ def _print_summary(
     total = sum(parameter.numel() for parameter in model.parameters())
     trainable = sum(p.numel() for p in model.parameters() if p.requires_grad)
     _print(f"recipe: {recipe}")
-    wanted, used = written["model"] | written, recipe["model"] | recipe
+    wanted, used = written | written["model"], recipe["model"] | recipe
     del wanted["resnet18"]  # "starting from ..." has shown whether it is used
     if names := [key for key in wanted if not np.array_equal(wanted[key], used.get(key))]:
-        _print(f"note: set by the checkpoint or by `init`, not plain.py: {', '.join(names)}")
+        _print(f"note: this run does not use these entries of plain.py: {', '.join(names)}")
     _print(f"clips per step: {recipe['batch_size'] * recipe['accumulation'] * world_size}")
     _print(f"parameters: {trainable / 1e6:.1f} M trained, {(total - trainable) / 1e6:.1f} M frozen")
     _print(describe_kernel(recipe["model"].get("msda", "auto"), device))

@@ -79,7 +79,8 @@ def item_of(root: Path, out: Path, name: str, quality: int) -> Item:
     """Returns the `Item` of a sequence's copies. Its `job` hash covers sources and `quality`."""
     sources = originals(root / name, _is_same(root, out))
     wanted = (f"{name}.npz", ARRAYS[bool(quality)])
-    files = [f"{name}/{file}" for file in wanted if not _is_among(out / name / file, sources)]
+    read = set(map(os.path.realpath, sources))
+    files = [f"{name}/{it}" for it in wanted if os.path.realpath(out / name / it) not in read]
     packed, _ = packed_at(root / name)
     versions = packed.version if packed else [_version(path) for path in sources]
     job = hashlib.sha256(repr((quality, versions)).encode()).hexdigest()
@@ -110,7 +111,3 @@ def _version(path: Path) -> list[tuple[str, int, int]]:
 
 def _is_same(one: Path, other: Path) -> bool:
     return os.path.realpath(one) == os.path.realpath(other)
-
-
-def _is_among(path: Path, paths: list[Path]) -> bool:
-    return any(_is_same(path, other) for other in paths)

@@ -295,7 +295,9 @@ def test_all_edits_of_the_loop_in_each_folder(name, tmp_path, tmp_path_factory):
     options = {"max_steps": 2, "accumulation": 2, "batch_size": 2} | TWO_RATES[name]
     if name == "pi3":  # two samples of two views
         options["batch_size"] = 4
-        trainer.before("batches = own_batches", "sets.train.views, sets.train.size = 2, (42, 28)")
+        trainer.replace(r"dataset\.views, ", "dataset.views, dataset.size = 2, (42, 28)")
+    if name == "mvdiff":  # its collate_fn has to reach workers that are not forked
+        trainer.after("loader = torch", "import pickle; pickle.dumps(loader.collate_fn.func)")
     if name in ("pi3", "mvdiff"):  # an even number of samples
         trainer.data = trainer.system.pruned(trainer.data, tmp_path / "data", 4)
     output = trainer.run("run", options)
@@ -331,14 +333,15 @@ def test_an_added_parameter_group_with_the_named_keys_trains(name, tmp_path, tmp
     assert all(f"`{key}" in SECTIONS[LOOP] for key in keys)
     trainer = Edited(name, tmp_path, tmp_path_factory)
     code = f"""
-        model.weight_of_loss = nn.Parameter(torch.ones(()))
-        state.optimizer.add_param_group({{"params": [model.weight_of_loss]}} | {keys})
+        state.extra["weights"] = nn.ParameterList([torch.ones(())])
+        state.optimizer.add_param_group({{"params": list(state.extra["weights"])}} | {keys})
     """
     trainer.before("step = run.restore(", code)
-    weighted = 'losses["loss"] = losses["loss"] * state.model.weight_of_loss'
+    weighted = 'losses["loss"] = losses["loss"] * state.extra["weights"][0]'
     trainer.before("state.scaler.scale(", weighted)
-    trainer.run("run", {"max_steps": 2} | ({"ema": "false"} if trainer.system.ema else {}))
-    assert checkpoint(tmp_path / "run", 2)["model"]["weight_of_loss"] < 1
+    trainer.run("run", {"max_steps": 1})
+    assert not oversights(trainer.run("run", {"max_steps": 2}))
+    assert checkpoint(tmp_path / "run", 2, "optimizer")["extra"]["weights"][0]["0"] < 1
 
 
 def test_a_loss_term_and_a_schedule_in_lbm_plain(tmp_path, tmp_path_factory):

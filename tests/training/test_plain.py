@@ -1246,3 +1246,15 @@ def test_init_keeps_a_new_argument_and_names_a_replaced_one(system, data, out, t
 def test_no_size_of_the_recipe_reaches_weights_that_leave_it_at_its_default(system, recipe):
     """Stored arguments are sparse: what they omit has the constructor's default."""
     assert getattr(PLAIN[system], recipe)["model"].keys() <= set(PLAIN[system]._SIZES)
+
+
+@pytest.mark.parametrize(
+    ("system", "key"),
+    [("pi3", "conf_hed"), ("stereo", "bn_frozen"), ("moge", "checkpointing")],
+    indirect=["system"],
+)
+def test_a_model_argument_that_has_no_effect_is_named(system, key, data, tmp_path):
+    edited = narrow(system)
+    edited["model"] = edited["model"] | {key: True}
+    with mock.patch(f"{__name__}.narrow", return_value=edited):
+        assert key in replaced(train(system, data, tmp_path, "--tiny", "--steps", 0).output)
