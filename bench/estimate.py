@@ -101,7 +101,7 @@ def _largest(call: Call) -> Operand:
 
 
 def _moved(call: Call) -> int:
-    """The bytes that an operator itself reads and writes."""
+    """Returns the bytes that an operator reads and writes, excluding layout and dtype copies."""
     name, inputs = call.name, call.inputs
     if name in ("copy_", "fill_", "zero_") or name.endswith("_like") or name.startswith("new_"):
         inputs = inputs[1:]  # not read
@@ -118,8 +118,8 @@ def _scatters(call: Call) -> bool:
 def _narrow_launches(call: Call) -> Iterator[tuple[Launch, float]]:
     """Yields (launch, bytes moved) for each launch with fewer blocks than multiprocessors.
 
-    Except for _NORM_LOOPS kernels, an operator's bytes are divided among its launches in proportion
-    to their block counts.
+    An operator's bytes are divided among its launches in proportion to their block counts. The
+    kernels in _NORM_LOOPS are an exception: that table gives the number of tensors they move.
     """
     blocks = sum(launch.blocks for launch in call.launches)
     for launch in call.launches:
@@ -157,7 +157,7 @@ def _with_cudnn(call: Call) -> tuple[float, float]:
 
 
 def _copied_by_norm(call: Call) -> int:
-    """Bytes of the copies that a norm makes of its input, in another layout or dtype."""
+    """Returns the bytes that a normalization layer moves to convert its input's layout or dtype."""
     copies = sum(launch.is_copy for launch in call.launches) if "norm" in call.name else 0
     return 2 * copies * _largest(call).size
 

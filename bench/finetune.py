@@ -1,6 +1,6 @@
-"""Compare recipes for fine-tuning on a few samples: what each gains on them, and what it forgets.
+"""Compare few-shot fine-tuning recipes: the gain on the new data, and the forgetting of the old.
 
-python bench/finetune.py moge                     generated scenes of another kind
+python bench/finetune.py moge                     generated scenes that look like night photographs
 python bench/finetune.py moge --own data/own      samples of your own, converted with --val
 python bench/finetune.py moge --recipes own.yaml "no replay" --seeds 3
 
@@ -129,10 +129,11 @@ def train(system: str, out: Path, recipe: str, seed: int, options: list[str]) ->
 
 
 def summary(runs: list[dict]) -> list[str]:
-    """Returns table cells for the first metric, on the fine-tuning data and on the reference data.
+    """Returns six table cells for the first metric, averaged over `runs`.
 
-    For each: the value before training, and the change in per cent with the last and with the best
-    weights. Cells are means over `runs`; changes also show the standard deviation.
+    Three cells are for the fine-tuning data, and three for the reference data, which measures
+    forgetting. They are the value before training, and its change in per cent (± standard
+    deviation) with the last weights and with the best weights.
     """
     cells = []
     for which in ("own", "reference"):

@@ -4,9 +4,9 @@ GPU and no weights: see imagined_gpu.py.
 python bench/infer_memory.py                                  all five
 python bench/infer_memory.py pi3 --checkout ../earlier_version
 
-"in Python" is a model from `load_model`, whose weights stay float32; "scripts" is the model of
-infer.py and eval.py, which store most of them in 16 bits. The memory is that of live tensors: the
-allocator and the workspaces of libraries take 10 to 30 % more. docs/planning.md has the results.
+Column "in Python" is for `load_model`, which keeps float32 weights. Column "scripts" is for
+infer.py and eval.py, which store most weights in 16 bits. Only live tensors are counted: the
+allocator and library workspaces add 10 to 30 %. docs/planning.md has the results.
 """
 
 import argparse
@@ -104,7 +104,7 @@ def _count(held: nn.Module, run: Callable[[], object]) -> str:
 
 
 def _measure(system: str, dtype: torch.dtype) -> str:
-    """A row of the table."""
+    """Measures the peak memory and kernel launches of `system`. Returns a Markdown table row."""
     build, about = _SYSTEMS[system]
     weights = import_module(f"{system}.weights")
     with imagined_gpu.imagined():

@@ -137,7 +137,7 @@ def _take_launches(operator: OpOverload) -> tuple[Launch, ...]:
 
 @cache
 def _name_of(kernel: int) -> tuple[str, bool]:
-    """A kernel's short name, and whether it only copies."""
+    """Returns the short name of the kernel at address `kernel`, and whether it is a copy kernel."""
     symbol = _runtime().imagined_name(kernel).decode()
     signature = torch._C._demangle(symbol).replace("(anonymous namespace)", "")
     name = re.split("[<(]", signature)[0].split("::")[-1].split()[-1]
@@ -150,10 +150,11 @@ def _name_of(kernel: int) -> tuple[str, bool]:
 def calls_of(
     operator: OpOverload, args: tuple, kwargs: dict, out: Any, flops: int, precision: str
 ) -> list[Call]:
-    """Returns the GPU calls for an operator with result `out`: one, or several for convolutions.
+    """Returns the GPU calls that `operator` makes: one, or several for a convolution.
 
-    Raises RuntimeError if the operator would fail on a real GPU. Also changes the strides of `out`
-    in place to match a real GPU's result: fake tensors can differ, e.g. in the backward of norms.
+    Raises RuntimeError if the operator would fail on a real GPU.
+    out: the operator's fake result. Its strides are changed in place to those of a real GPU, which
+    can differ, e.g. in the backward pass of normalization layers.
     """
     leaves, structure = tree_flatten((args, kwargs))
     leaves = tuple(_operand(it) if isinstance(it, Tensor) else it for it in leaves)

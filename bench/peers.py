@@ -17,9 +17,9 @@ python bench/peers.py unet dinov2 --rounds 7
 foundation-stereo is licensed for non-commercial use only: it is in no requirements file, and you
 decide whether you may install it. Its encoder, a download, is replaced by ours.
 
-Both sides take turns; on a CPU, one thread's time is measured. A training step is the forward and
-backward pass and AdamW, ours fused as in train.py, theirs with torch's defaults. Its memory does
-not include weights and optimizer state.
+The two implementations are timed alternately, on a CPU with one thread. A training step is the
+forward pass, the backward pass and AdamW. Our AdamW is fused, as in train.py; theirs has torch's
+defaults. The step's memory excludes the weights and the optimizer state.
 """
 
 import json
@@ -76,7 +76,7 @@ class Side(NamedTuple):
 
 
 def dinov2(device: torch.device) -> tuple[Side, Side]:
-    """ViT-S on four images of 224x224."""
+    """Returns our and transformers' DINOv2 ViT-S, set up to run on four 224x224 images."""
     from transformers import Dinov2Config, Dinov2Model
 
     ours = build_dinov2("dinov2_vits14", img_size=224).to(device)
@@ -92,7 +92,10 @@ def dinov2(device: torch.device) -> tuple[Side, Side]:
 
 
 def deform(device: torch.device) -> tuple[Side, Side]:
-    """2304 queries (the candidates of 256 points) attending to the pyramid of a 256x192 frame."""
+    """Returns our and transformers' deformable attention, on a 256x192 frame's feature pyramid.
+
+    There are 2304 queries, as for the candidate positions of 256 tracked points.
+    """
     from transformers import DeformableDetrConfig
     from transformers.models.deformable_detr import modeling_deformable_detr as peer
 
@@ -114,7 +117,10 @@ def deform(device: torch.device) -> tuple[Side, Side]:
 
 
 def unet(device: torch.device) -> tuple[Side, Side]:
-    """The published UNet on six 32x32 latents. On a CPU its width is scaled by 0.3."""
+    """Returns our and diffusers' UNet, on six 32x32 latents.
+
+    It has the published size on a GPU, and 0.3 times the width on a CPU.
+    """
     from diffusers.models.unets.unet_2d_condition import UNet2DConditionModel
 
     widths = (320, 640, 1280, 1280) if device.type == "cuda" else (96, 192, 384, 384)
@@ -140,7 +146,7 @@ def unet(device: torch.device) -> tuple[Side, Side]:
 
 
 def vae(device: torch.device) -> tuple[Side, Side]:
-    """Stable Diffusion's autoencoder, encoding two 256x256 images."""
+    """Returns our and diffusers' Stable Diffusion autoencoder, encoding two 256x256 images."""
     from diffusers.models.autoencoders.autoencoder_kl import AutoencoderKL as Peer
 
     ours = AutoencoderKL(scaling_factor=1.0).to(device)
@@ -154,7 +160,7 @@ def vae(device: torch.device) -> tuple[Side, Side]:
 
 
 def stereo(device: torch.device) -> tuple[Side, Side]:
-    """The published network with 8 iterations, on a pair of 192x128 pixels."""
+    """Returns our and the other package's FoundationStereo: 8 iterations on a 192x128 pair."""
     import timm
 
     # Skip the package's __init__.py, whose undeclared dependency the network does not need
@@ -196,8 +202,9 @@ def stereo(device: torch.device) -> tuple[Side, Side]:
 
 
 def moge(device: torch.device, with_losses: bool = True) -> tuple[Side, Side]:
-    """The published ViT-S at 1200 tokens, with the losses of v2.json for synthetic data, on a
-    photograph of 640x480 pixels and its depth.
+    """Returns our and the official MoGe-2 ViT-S, on a 640x480 photograph at 1200 tokens.
+
+    The losses are those of v2.json for synthetic data, computed against the photograph's depth.
     """
     # dlr-moge is the official code. Its package is also called `moge`, so import it under an alias
     package = types.ModuleType("official_moge")
@@ -287,8 +294,8 @@ PAIRS = {  # {name: (function that builds both implementations, package that mus
 def compare(ours: Side, theirs: Side, device: torch.device, rounds: int) -> dict[str, list[float]]:
     """Checks that the outputs match, then measures time and memory.
 
-    Returns {name: values}: our seconds and the ratios theirs / ours as [median, min, max], and
-    single values for the memory and the output difference.
+    Returns {name: values}. Our times in seconds and the time ratios (theirs / ours) are each
+    [median, min, max]. The memory figures and the output difference are lists of one value.
     """
     ours.network.eval()
     theirs.network.eval()
@@ -309,7 +316,7 @@ def compare(ours: Side, theirs: Side, device: torch.device, rounds: int) -> dict
 
 
 def make_step(side: Side, fused: bool | None = None) -> Callable[[], None]:
-    """A training step that leaves the weights as they are."""
+    """Returns a function that runs one training step, at learning rate 0 to keep the weights."""
     parameters = [value for value in side.network.parameters() if value.requires_grad]
     optimizer = torch.optim.AdamW(parameters, lr=0.0, fused=fused)
 

@@ -11,9 +11,10 @@ from .scoring.history import Progress
 
 @dataclass
 class WeightFiles:
-    """The weight files of a run that have been validated, or should have been.
+    """A run's weight files that have been validated or still await validation, by step.
 
-    A step may also be a weight interpolation factor (a float), see `Validation.blend`.
+    For weights interpolated between the initial and the final ones, the "step" is the interpolation
+    factor (a float), see `Validation.blend`.
     """
 
     paths: dict[float, Path]  # by step
@@ -52,7 +53,10 @@ def _look(folder: Path, progress: Progress, step: int) -> WeightFiles:
 
 
 def _about(path: Path) -> dict:
-    """Returns a weight file's "step", "share" and "run"; {} if the file is missing or damaged."""
+    """Returns a weight file's metadata, or {} if the file is missing or damaged.
+
+    The keys, if present, are "step", "share" (the weight interpolation factor) and "run" (its ID).
+    """
     try:
         content = load_file(path)
     except ValueError:

@@ -34,9 +34,9 @@ def is_overridden(cfg: Config, option: Given, key: str) -> bool:
 
 
 def put_default(cfg: Config, option: Given, key: str, value: Any) -> None:
-    """Like `put`, for a value that `option` only implies.
+    """Sets `key` to a value that `option` only implies, unless the user overrides it.
 
-    A value for `key` on the command line wins, even if it comes before `option`.
+    A later config file can override the value. So can the command line, even before `option`.
     """
     if not is_typed(cfg, key):
         put(cfg, option, key, value)
@@ -85,8 +85,9 @@ def refuse_mixture(option: Given, count: int, keys: Sequence[str]) -> None:
 
 
 def only_entry(cfg: Config, option: Given, new: dict[str, Any]) -> str:
-    """Returns the key of the single `datasets` entry that `data.root` or `val.root` refers to.
+    """Returns the config key of the data set that `option` (`data.root` or `val.root`) sets.
 
+    An example is "data.datasets.0". Raises ValueError if the config mixes several data sets.
     new: the entry to create if `data.datasets` or `val.datasets` has none in use.
     """
     section = option.key.partition(".")[0]
@@ -105,9 +106,9 @@ def _entries_in_use(cfg: Config, section: str) -> list[str]:
 
 
 def follows_data(cfg: Config, data: Given, former: str | None) -> bool:
-    """Whether `val.datasets` should be derived from `data.root`, because it names no other data.
+    """Whether to derive `val.datasets` from `data.root`: true if the user chose no validation set.
 
-    former: the path of the validation split of the training set that `data.root` replaces.
+    former: the validation path that belonged to the training set before `data.root` replaced it.
     """
     key = "val.datasets.0.path"
     if cfg.last_given("val.root") or is_typed(cfg, key) or is_overridden(cfg, data, key):
@@ -133,9 +134,9 @@ def check_steps(cfg: Config) -> None:
 
 
 def check_loss_rows(cfg: Config) -> None:
-    """Raises ValueError for loss.NAME=WEIGHT, which only other trainers accept.
+    """Raises ValueError if an entry of `loss` is a single value instead of a section of loss terms.
 
-    For trainers whose `loss` has one section per label type.
+    For trainers whose `loss` has one section per label type. Only the others take loss.NAME=WEIGHT.
     """
     for label, row in cfg.loss.items():
         if row is not None and not isinstance(row, dict | list):
@@ -150,8 +151,9 @@ def inherited(cfg: Config, keys: Sequence[str]) -> list[str]:
 
 
 def groups_naming(cfg: Config, words: Sequence[str]) -> list[int]:
-    """Returns the indices of the groups in `optimizer.params` in which every `include` pattern
-    contains one of `words`.
+    """Returns the indices of the groups in `optimizer.params` that match `words`.
+
+    A group matches if each of its `include` patterns contains one of `words`.
     """
     found = []
     for number, group in enumerate(cfg.optimizer.params):
@@ -194,7 +196,7 @@ def warn_if_frozen(cfg: Config, encoder: nn.Module, warn: Callable[[str], None])
 def warn_of_idle(cfg: Config, idle: Iterable[Idle], warn: Callable[[str], None]) -> None:
     """Warns about command-line options that have no effect because of another option.
 
-    idle: the trainer's own rules, in addition to those shared by all trainers.
+    idle: this trainer's (option patterns, reason) pairs, in addition to those of all trainers.
     """
     typed = {it.key: it.value for it in cfg.given if it.typed}
     before = {key: config.find(cfg.defaults, key) for key in typed}
@@ -207,7 +209,7 @@ def warn_of_idle(cfg: Config, idle: Iterable[Idle], warn: Callable[[str], None])
 
 
 def idle_entries(cfg: Config) -> Iterator[Idle]:
-    """Yields the `path` option of each `data.datasets` entry with weight 0, and the reason.
+    """Yields (`path` option, why it has no effect) for each training set with sampling weight 0.
 
     The sampling weights must already have been checked.
     """
@@ -258,7 +260,7 @@ def warnings_of(cfg: Config) -> Iterator[str]:
 
 
 def _is_after_steps(cfg: Config, epochs: Given) -> bool:
-    """Whether the file that sets `epochs` does not set `steps`, and nothing sets `steps` later."""
+    """Whether `epochs` was set after `steps`, by a config file that does not set `steps`."""
     sets_both = any(it.key == "steps" and it.file == epochs.file for it in cfg.given)
     return not sets_both and not is_overridden(cfg, epochs, "steps")
 

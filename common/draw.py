@@ -61,9 +61,10 @@ def contact_sheet(
 
 
 def sheet_item(folder: Path, *names: str) -> Item:
-    """Returns the `Outputs` item for the contact sheets `names`.
+    """Returns the `Item` (one input's output files) for the contact sheets `names` in `folder`.
 
-    Sheets that were written without a record are recognized by the white gaps between columns.
+    Older versions kept no list of their output files. Their sheets are recognized by the white gaps
+    between columns.
     """
 
     def unrecorded() -> list[str]:
@@ -115,7 +116,7 @@ def sample_sheet(
 
     rows: (sample name, images) pairs. The images are scaled to `height`.
     error_limit: the value shown as red in the "error" column, which gets a colour bar.
-    title_share: the `share` argument of `with_title`.
+    title_share: the maximum width of a sample's name, as a fraction of the grid's width.
     """
     images = [image for _, row in rows for image in row]
     grid = contact_sheet(images, len(captions), GAP, height)
@@ -150,7 +151,7 @@ def _caption_size(width: int) -> float:
 
 
 def _fitted_size(text: str, width: int, room: int) -> float:
-    """`_caption_size`, or less if the text would take more than `room` pixels."""
+    """Returns the caption font size for an image `width`, reduced to fit `text` in `room` px."""
     size = _caption_size(width)
     return size * min(1, max(room, 1) / max(text_width(text, size), 1))
 

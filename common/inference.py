@@ -1,4 +1,4 @@
-"""Code shared by the five infer.py scripts: option warnings, progress, and resuming a job."""
+"""Code shared by the five infer.py scripts: option warnings, progress, and resuming inference."""
 
 import hashlib
 import os
@@ -57,7 +57,7 @@ def interruptible(line: str) -> Iterator[None]:
 
 
 def about_unfinished(outputs: Iterable[tuple[Outputs, Item]]) -> str:
-    """Returns a suffix for the message of `interruptible`, if inputs have earlier results."""
+    """Returns a note for the Ctrl-C message if any input has results from an earlier run, or ""."""
     has_earlier = any(folder.files_of(item) for folder, item in outputs)
     return "; unfinished inputs keep the results of an earlier run" if has_earlier else ""
 
@@ -82,7 +82,10 @@ def digest_of(
 
 
 def job_of(args: Namespace, files: Iterable[str | Path], ignored: Sequence[str] = ()) -> str:
-    """The digest that earlier versions recorded, one for all inputs: see `Outputs.former_jobs`."""
+    """Returns one hash of the options and all `files`, as earlier versions stored with results.
+
+    It lets a rerun recognize the results of those versions, see `Outputs.former_jobs`.
+    """
     ignored = ["out", "overwrite", "device", *ignored]
     options = {name: value for name, value in vars(args).items() if name not in ignored}
     digest = hashlib.sha256(repr(options).encode())
@@ -95,8 +98,9 @@ def job_of(args: Namespace, files: Iterable[str | Path], ignored: Sequence[str] 
 def remaining(outputs: dict[T, list[tuple[Outputs, Item]]], unit: str) -> list[T]:
     """Returns the inputs that this rank has to process.
 
-    An interrupted job continues with its unfinished inputs. A new or finished job processes all.
-    outputs: {input: the outputs that are written for it}.
+    If an interrupted call has finished some inputs, they are skipped. If all inputs are finished,
+    all are processed again.
+    outputs: {input: [(output folder, the input's files in it), ...]}.
     """
     is_done = lambda pairs: all(folder.progress(item) == "done" for folder, item in pairs)
     left = [key for key, pairs in outputs.items() if not is_done(pairs)]

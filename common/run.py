@@ -113,7 +113,7 @@ class Run:
     # ------------------------------------------------------------------------------ where it starts
 
     def _find_start(self) -> tuple[Saved | None, Source, bool]:
-        """Returns (the checkpoint to start from, its `Source`, whether this is a plain resume)."""
+        """Returns (the starting checkpoint, where it was found, whether this is a plain resume)."""
         checkpoints = self.checkpoints
         own_folder = checkpoints.folder.resolve()
         named = find_checkpoint(self.command.checkpoint)
@@ -206,10 +206,10 @@ class Run:
         return then
 
     def _ask(self, saved: Saved | None) -> Record:
-        """Returns the record of the run that the command requests, when starting from `saved`.
+        """Returns the run metadata that the current command asks for, when starting from `saved`.
 
-        The record keeps the total batch size of `saved`, unless the command changes `accumulation`
-        or sets `total_batch_size`.
+        The total batch size stays that of `saved`, unless the command changes `accumulation` or
+        sets `total_batch_size`.
         """
         then, command = self._record_of(saved), self.command
         now = Record(checkpoint=command.checkpoint, command=command.options)
@@ -224,7 +224,10 @@ class Run:
         return now
 
     def _repeats_accumulation(self, saved: Saved) -> bool:
-        """Whether `accumulation` is just the adjusted value from the run's own config.yaml."""
+        """Whether `accumulation` was read back from the run's config.yaml, not set by the user.
+
+        That file holds the value after adjustment to the world size.
+        """
         if saved.folder is None or "accumulation" in self.cfg.typed:
             return False
         is_own = saved.folder.with_name("config.yaml") in self.cfg.files
@@ -252,7 +255,7 @@ class Run:
         return total
 
     def _read_weights(self, then: Record, now: Record, with_checkpoint: bool) -> None:
-        """Fills in `then.weights` and `now.weights` with the digests of the initial weights."""
+        """Adds the initial weights' digests to `then` (stored run) and `now` (requested run)."""
         keys = ["init", *self.kinds.weights]
         options = training_options(self.cfg)
         asked = {key: options[key] for key in keys if key in options}
@@ -280,23 +283,27 @@ class Run:
         return steps
 
     def class_mode(self) -> str:
-        """Returns the mode for `RunData.prepare_classes`, see `Record.class_mode`.
+        """Returns how a user's data set class is seeded, for `RunData.prepare_classes`.
 
+        "varied" draws a new random state for each sample; "fixed" always uses the same per index.
         A new run uses "varied", or "fixed" if the script never calls this method. A resumed run
-        keeps its mode.
+        keeps its mode, see `Record.class_mode`.
         """
         if not self.resumed_folder:
             self._requested.class_mode = "varied"
         return self._requested.class_mode
 
     def protected(self, outputs: Sequence[str]) -> list[str]:
-        """Sets and returns `Record.protected`: `outputs` in a new run, else the stored list."""
+        """Sets and returns the model outputs that are trained only where a sample has labels.
+
+        A new run uses `outputs`. A resumed run keeps its stored list, `Record.protected`.
+        """
         self._requested.protected = list(self._stored.protected if self.resumed_folder else outputs)
         return self._requested.protected
 
     @property
     def protected_outputs(self) -> list[str]:
-        """The list that `protected` has returned."""
+        """The model outputs that are trained only where a sample has labels; set by `protected`."""
         return self._requested.protected
 
     def decide(self, length: int, samples: int | None = None) -> int:
@@ -354,8 +361,10 @@ class Run:
         return self._step if decision.is_finished else last_step
 
     def _warn_without_config(self, decision: Decision) -> None:
-        """Warns if omitting --config changes options, in the cases where `_keep_recipe` does not
-        raise: runs of version 0.14 or earlier, and checkpoints from another workspace.
+        """Warns if omitting --config changes the options of a resumed run.
+
+        This covers runs of version 0.14 or earlier, and checkpoints from another workspace. For
+        other runs, `_keep_recipe` raises an error instead.
         """
         if self.cfg.files or self._stored.has_config is False or not decision.changes_options:
             return
@@ -370,7 +379,7 @@ class Run:
             self.log.text(f"WARNING: {fault}: unless that is intended, {remedy}")
 
     def _complete_record(self, then: Record, now: Record) -> None:
-        """Completes the record `now`, which future checkpoints store, with values from `then`."""
+        """Completes `now`, the metadata for future checkpoints, from the stored run's `then`."""
         now.stride = data.samples_a_step(self.cfg)
         if then.stride:  # continue after the samples that were already read
             read = (self._step + then.shift) * then.stride
@@ -430,7 +439,7 @@ class Run:
         )
 
     def data_steps(self, last_step: int) -> tuple[int, int]:
-        """Returns the first and the last step to pass to `data.plan`.
+        """Returns the (first, last) step for `data.plan`, which maps steps to sample positions.
 
         `data.plan` assumes that all steps had the current total batch size. The result differs from
         the run's step numbers only if that size has changed, or with `overfit`.
@@ -535,7 +544,7 @@ class Run:
         config.save(self.cfg, path)
 
     def _read_listing(self) -> bytes | None:
-        """The content of latest.pt, which every save changes."""
+        """Returns the bytes of latest.pt, or None. They change whenever a checkpoint is saved."""
         path = self.checkpoints.folder / "latest.pt"
         return path.read_bytes() if path.is_file() else None
 

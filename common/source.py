@@ -2,8 +2,8 @@
 
     python -m common.source workspace/first workspace/second
 
-For a run, this uses the code of its last launch that trained any steps. For another launch, pass
-its archive: WORKSPACE/source/launches.jsonl lists the launches, each with its file DIGEST.zip.
+Given a workspace, this uses the code of the last train.py launch that trained any steps. To choose
+another launch, pass its archive DIGEST.zip, as listed in WORKSPACE/source/launches.jsonl.
 """
 
 import difflib
@@ -145,7 +145,7 @@ def _is_public(file: Path) -> bool:
 def _python_files(place: Path) -> Iterator[Path]:
     """Yields the Python files under `place`.
 
-    Does not descend below folders without Python files, which may hold data or workspaces.
+    Skips the subfolders of a folder without Python files, as it may hold data or workspaces.
     """
     for folder, inner, names in os.walk(place):
         found = [name for name in names if name.endswith(".py") and not name.startswith(".")]
@@ -207,7 +207,7 @@ def launches_of(workspace: Path) -> list[dict[str, Any]]:
 
 
 def kept_files(workspace: Path) -> list[Path]:
-    """Returns the files that `keep` has written, but not the user's files in the same folder."""
+    """Returns the workspace's launches.jsonl and code archives, but no other files in source/."""
     return [*workspace.glob(LAUNCHES), *sorted(workspace.glob(_ARCHIVES))]
 
 

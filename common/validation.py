@@ -63,8 +63,8 @@ class Validation:
 
     Only used by runs that start from trained weights:
 
-    reference: the last arguments of `reference_set`. It selects samples like those on which the
-        initial weights were trained (`val.keep`), to measure forgetting.
+    reference: (system, options, open_set) for `reference_set`, which opens the reference set. That
+        set (`val.keep`) resembles the initial weights' training data, and measures forgetting.
     baseline: the name of a method that needs no training, and a function that evaluates it.
     """
 
@@ -164,7 +164,7 @@ class Validation:
         self._log_best(step)
 
     def _log_best(self, step: int, beside: dict[str, float] | None = None) -> None:
-        """Logs the primary metric of the best weights, see `Logger.best`."""
+        """Logs the best weights' primary metric as best/NAME. beside: other scalars to log."""
         scores = {}
         if self.best is not None:
             scores[self.measures[0].name] = self.progress.score(self.best, "own")
@@ -202,7 +202,7 @@ class Validation:
         return {name: it.to_local() if dist.is_split(it) else it for name, it in tensors.items()}
 
     def _weights(self) -> dict[str, Tensor]:
-        """A copy of `_shards` in host memory: the GPU may have no room for one."""
+        """Returns a CPU copy of this rank's state dict, as the GPU may have no room for a copy."""
         return {name: value.to("cpu", copy=True) for name, value in self._shards().items()}
 
     def _load(self, path: Path) -> None:
@@ -212,7 +212,11 @@ class Validation:
 
     @contextmanager
     def _optional(self, tell_reason: Callable[[str], None]) -> Iterator[None]:
-        """Like `dist.optional`, but also safe with FSDP, where the forward pass is a collective."""
+        """Runs a block that may fail: after an error on any rank, all ranks leave it and continue.
+
+        `tell_reason` gets the error message. Unlike `dist.optional`, this is also safe with FSDP,
+        where the forward pass is a collective.
+        """
 
         def meet(*_: object) -> None:
             dist.gather(None)
@@ -352,7 +356,7 @@ class Validation:
                 self.log.text(f"WARNING: {fault}, and is left out: run tools/data.py check on it")
 
     def run_blend(self, share: float) -> None:
-        """Validates interpolated weights (see `blend`), and saves them if they are the best.
+        """Validates the model's current, interpolated weights, and saves them if they are the best.
 
         share: the interpolation factor, from 0 (initial weights) to 1 (final weights).
         """
@@ -375,7 +379,7 @@ class Validation:
     def _keep(self, place: dict, *names: str) -> None:
         """Writes the model's weights to the files `names`.
 
-        place: metadata to store: "step", and for interpolated weights also "share".
+        place: metadata to store: "step", and "share" (the factor) for interpolated weights.
         """
         about = self.state.about | place
         about |= {"run": self.progress.run} if self.progress.run else {}
@@ -423,7 +427,7 @@ class Validation:
             self.report(last)
 
     def _settings_in_words(self) -> tuple[str, str, str]:
-        """Describes the inference settings of (initial weights, validation, final weights)."""
+        """Returns the inference settings as text: (initial weights, validation, final weights)."""
         if not self.refinement:
             return "", "", ""
         describe = self.refinement.describe
@@ -432,8 +436,9 @@ class Validation:
         return initial, describe({**final, **self.refinement.validated}), describe(final)
 
     def _needs_final_evaluation(self) -> bool:
-        """Whether the final inference settings differ from those of the validation, or the initial
-        weights use refinement.
+        """Whether the results need an extra evaluation with the final inference settings.
+
+        They do if validation used other settings, or if the initial weights use refinement.
         """
         _, validated, final = self._settings_in_words()
         return bool(self.progress.initial.get("refine")) or validated != final
@@ -441,8 +446,8 @@ class Validation:
     def _evaluate_final(self, refinement: Refinement, step: int) -> None:
         """Evaluates the initial and the best weights with the settings that infer.py will use.
 
-        If both these settings and those of the initial weights include refinement, stores in
-        best.pt whether refinement still helps.
+        If refinement is on both in these settings and for the initial weights, this also tests
+        whether it still helps, and stores the answer in best.pt.
         """
         progress = self.progress
         paths = find_files(self.checkpoints, progress, step).paths
@@ -598,7 +603,10 @@ def check_outcome(state: TrainState, validation: Validation | NoValidation) -> N
 
 
 def chosen(count: int, drawn: int) -> list[int]:
-    """Returns `drawn` random indices below `count`. A larger `drawn` keeps the first indices."""
+    """Picks `drawn` of the `count` samples to visualize, and returns their indices.
+
+    The choice is random but fixed: a larger `drawn` only appends indices.
+    """
     return np.random.default_rng(0).permutation(count)[:drawn].tolist()
 
 
@@ -630,7 +638,7 @@ from .scoring.history import aligned  # noqa: F401
 
 
 def warn_if_shared(log: Logger, training: Iterable[str], held_out: Iterable[str]) -> None:
-    """Warn of samples that are also trained on."""
+    """Warns if any validation samples (`held_out`) are also in the training set."""
     held_out = set(held_out)
     both = held_out.intersection(training)
     if both:

@@ -17,7 +17,7 @@ SHARED = ("common", "synth")
 
 
 class ImportBeside(ast.NodeTransformer):
-    """Puts PARENT before every absolute import of a shared folder."""
+    """Prefixes absolute imports of `common` and `synth` with their parent package, PARENT."""
 
     def visit_ImportFrom(self, node: ast.ImportFrom) -> ast.ImportFrom:
         if node.level == 0 and node.module and node.module.split(".")[0] in SHARED:

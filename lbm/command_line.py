@@ -60,7 +60,7 @@ def _set_data(cfg: Config, data: Given) -> None:
 
 
 def clips_in(root: str) -> str:
-    """Returns the folder of training clips if `root` is a converter's output, else `root`."""
+    """Returns the clips' subfolder if `root` was written by `convert` or `synth`, else `root`."""
     for name in _CLIPS:
         folder = inside(root, name)
         if folder and not inside(folder, "frames") and not inside(folder, f"{name}.npy"):
@@ -97,7 +97,7 @@ def _resumes_frozen(cfg: Config) -> bool:
 
 
 def warn_of_frozen_resnet(cfg: Config, warn: Callable[[str], None]) -> None:
-    """Warn if an option asks to train the encoder, and `trained_stages` freezes its ResNet."""
+    """Warns if an option asks to train the encoder, but `trained_stages=0` freezes its ResNet."""
     if cfg.trained_stages != 0 or cfg.lora or not cfg.backbone_lr:
         return
     options = map(cfg.last_given, ("encoder_lr", "backbone_lr", "freeze_encoder"))

@@ -10,12 +10,12 @@ python lbm/infer.py VIDEO --checkpoint OUT
 
 These are the published network, losses and optimizer with simpler augmentation: use train.py to
 reproduce the paper. The differences that change the trained model:
-- crops do not move, and zoom by 1 to 1.3 instead of 0.75 to 1.25; no occluders, blur or vertical
-  flips; brightness and gamma change once per clip, not all four colour properties for each frame
-- points are queried where they are first visible, never later, and need not be visible in frame 0;
-  a crop with few points is not resampled, and its points repeat
-- clips are sampled with replacement, for 100,000 steps instead of 150 epochs (103,000 steps)
-- fine-tuning stretches frames to the crop's aspect ratio, as inference does
+- Crops are static and zoom by 1 to 1.3 instead of 0.75 to 1.25. There are no occluders, blur or
+  vertical flips. Colour jitter is brightness and gamma per clip, not four properties per frame.
+- Each point is queried in its first visible frame, never later. It need not be visible in frame 0.
+  If a crop has too few points, they are repeated instead of drawing a new crop.
+- Clips are sampled with replacement, for 100,000 steps instead of 150 epochs (103,000 steps).
+- Fine-tuning stretches frames to the crop's aspect ratio, as inference does.
 
 Rerun the same command to resume with the run's original settings. This file needs only model.py,
 loss.py and nets/. Only train.py has: packed and remote data, data checks, replacing
@@ -317,8 +317,8 @@ class Samples(Dataset):
         raise ValueError(f"{self.folders[index]}: the data set is gone: is its disk mounted?")
 
     def load(self, index: int, rng: np.random.Generator) -> dict[str, np.ndarray]:
-        """Return a random clip: "video" (T, H, W, 3) uint8, "tracks" (T, N, 2) in pixels, "visible"
-        and "known" (T, N), "queries" (N, 3) as (frame, x, y), "valid" (N,): True if ever visible.
+        """Return a random clip: "video" (T, H, W, 3) uint8, "tracks" (T, N, 2) in pixels, "queries"
+        (N, 3) as (frame, x, y), masks "visible" and "known" (T, N), and "valid" (N,): ever visible.
         """
         folder = self.usable(index)
         tracks, visible, known = read_tracks(folder / f"{folder.name}.npy")
@@ -375,7 +375,7 @@ class Samples(Dataset):
 
 
 def read_tracks(path: Path) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """Tracks (T, P, 2) in pixels, visible (T, P) and known (T, P) of a video."""
+    """Read a video's tracks (T, P, 2) in pixels, and the masks (T, P) visible and annotated."""
     pickled = path.read_bytes().partition(b"\n")[2]  # after the header of the .npy file
     try:
         content = ArrayUnpickler(io.BytesIO(pickled)).load().item()
@@ -415,7 +415,7 @@ def list_images(folder: Path) -> list[Path]:
 
 
 def read_image(path: Path) -> np.ndarray:
-    """(H, W, 3) uint8 RGB."""
+    """Read an image as (H, W, 3) uint8 RGB."""
     with Image.open(path) as image:
         has_16_bits = ";16" in str(image.tile)  # Pillow drops the low byte: 14-bit data is dark
         pixels = np.array(image.convert("RGB"))
@@ -426,7 +426,7 @@ def read_image(path: Path) -> np.ndarray:
 
 
 def _uses_16_bits(path: Path) -> bool:
-    """Whether any of up to 8 colour images sampled from `path`'s folder uses more than 14 bits."""
+    """Whether any colour image in `path`'s folder uses over 14 bits. Checks at most 8 files."""
     files = sorted(path.parent.glob(f"*{path.suffix}"))
     images = (cv2.imread(str(file), cv2.IMREAD_UNCHANGED) for file in files[:: len(files) // 8 + 1])
     return any(it is not None and it.ndim == 3 and it[..., :3].max() >= 2**14 for it in images)
@@ -495,7 +495,7 @@ def _stream_batches(
 
 
 def _new_or_resumed_model(recipe: Recipe, saved: dict[str, Any], path: Path) -> tuple[LBM, Recipe]:
-    """Return (model, recipe), with the weights of checkpoint `saved`, or else initial weights."""
+    """Return (model, recipe). Loads checkpoint `saved` if resuming, else the initial weights."""
     torch.manual_seed(recipe["seed"])  # the same initial weights on all ranks
     if saved:
         model = build_model(recipe)
@@ -573,7 +573,7 @@ def parse_args() -> argparse.Namespace:
 
 
 def choose_recipe(args: argparse.Namespace, saved: dict[str, Any]) -> Recipe:
-    """Return the default recipe, or the saved one when resuming, with command-line overrides."""
+    """Return the default recipe (the saved one if resuming), updated with command-line options."""
     recipe = TINY if args.tiny else PUBLISHED
     given = {key: value for key, value in vars(args).items() if value is not None}
     options = {key: value for key, value in given.items() if key in recipe}
@@ -710,7 +710,7 @@ class _LossLog:
 def write_scalars(
     writer: SummaryWriter, step: int, loss: float, lr: float, history: list[Batch]
 ) -> None:
-    """Log `loss`, `lr` and train.py's TensorBoard tags. Terms are means over rank 0's batches."""
+    """Log `loss`, `lr` and each loss term's mean on rank 0, with train.py's TensorBoard tags."""
     values = {}
     for name in history[0]:
         values[f"loss/{name}"] = torch.stack([terms[name] for terms in history]).nanmean().item()

@@ -117,7 +117,10 @@ def _set_rate(cfg: Config, rate: Given) -> None:
 
 
 def _encoder_group(cfg: Config) -> int:
-    """Returns the index of the encoder's group in `optimizer.params`, else the number of groups."""
+    """Returns the index of the encoder's group in `optimizer.params`.
+
+    If the encoder has no group yet, returns the index that a new group would get.
+    """
     groups = cfg.optimizer.params
     patterns = [(group.get("params") or {}).get("include", ["*"]) for group in groups]
     if len(groups) > 1 and any(map(_names_encoder, patterns[1])):
@@ -162,7 +165,7 @@ def _set_decay(cfg: Config, decay: Given) -> None:
 
 
 def check_encoder(model: Any, cfg: Config) -> None:
-    """ValueError if the encoder trains, but an option needs it frozen."""
+    """Raises ValueError if the encoder is trainable although an option requires it to be frozen."""
     if not any(weight.requires_grad for weight in model.backbone.parameters()):
         return
     if cfg.freeze_encoder:
@@ -183,7 +186,7 @@ def warn_of_idle_rate(cfg: Config, optimizer: Optimizer, warn: Callable[[str], N
 def warn_of_single_rate(cfg: Config, model: Any, warn: Callable[[str], None]) -> None:
     """Warns if the encoder trains at the decoder's learning rate.
 
-    This happens with the section `base` of an older own.yaml, which has a single parameter group.
+    This happens with `--init base` and an older own.yaml that defines only one parameter group.
     """
     trains = not cfg.lora and any(weight.requires_grad for weight in model.backbone.parameters())
     if trains and cfg.init_section == "base" and len(cfg.optimizer.params) == 1:

@@ -10,15 +10,15 @@ python moge/infer.py IMAGE --checkpoint OUT
 
 These are the published network, losses and optimizer with simpler augmentation: use train.py to
 reproduce the paper. The differences that change the trained model:
-- crops are centred and keep 60 to 100 % of the image: no perspective crops; only brightness and
-  gamma change: no contrast, saturation, hue, JPEG, blur or noise; far depth is not clamped
-- images are sampled with replacement from one folder of one label type, not a weighted mixture;
-  a view without depth is not resampled
-- with sfm and lidar, pixels without depth do not train the mask; officially they count as valid,
-  which needs the sky marked as infinite
-- fine-tuning preserves the mask, normals and scale of --init where the data has no labels
-- a GPU computes in 16 bits, not in float32; the EMA has a warm-up
-- fine-tuning takes a batch's aspect ratio from its images
+- Crops are centred and keep 60 to 100 % of the image. There are no perspective crops. Colour jitter
+  is only brightness and gamma, without contrast, saturation, hue, JPEG, blur or noise.
+- Images are sampled with replacement from one folder of one label type, not a weighted mixture.
+  A crop without depth is kept, not redrawn. Far depth is not clamped.
+- With sfm and lidar labels, the mask loss ignores pixels without depth. The official code treats
+  them as valid, which works only if the data marks the sky with infinite depth.
+- Where labels are missing, fine-tuning keeps the mask, normals and scale close to those of --init.
+- Fine-tuning takes a batch's aspect ratio from its first image.
+- On a GPU the network runs in 16 bits, not in float32. The EMA has a warm-up.
 
 Rerun the same command to resume with the run's original settings. This file needs only model.py,
 loss.py and nets/. Only train.py has: MoGe-2 from scratch, packed and remote data, data checks,
@@ -318,7 +318,7 @@ def _predict(net: nn.Module, batch: Batch, recipe: Recipe, step: int) -> Batch:
 
 
 def version_2_terms(out: Batch, truth: Batch, recipe: Recipe) -> Batch:
-    """MoGe-2's weighted terms (B,) for the mask, the surfaces and the metric scale."""
+    """Return MoGe-2's weighted loss terms, each (B,), for the mask, normals and metric scale."""
     terms = {"mask": 0.1 * mask_bce_loss(out, truth)["loss"]}
     is_smooth = recipe["label_type"] != "lidar"
     if is_smooth:
@@ -358,8 +358,8 @@ def build_optimizer(model: nn.Module, recipe: Recipe) -> torch.optim.AdamW:
 
 
 def set_lr(optimizer: torch.optim.AdamW, step: int, recipe: Recipe) -> None:
-    """Set the learning rates for the 0-based `step`. linear: 1 % warm-up, then linear decay to 0.
-    halving: encoder lr 0 while the new head settles, then warm-up; then both halve at intervals.
+    """Set the learning rates for 0-based `step`. "linear" warms up for 1 %, then decays to 0.
+    "halving" holds the encoder's lr at 0, warms it up, then halves both lrs at regular intervals.
     """
     wait = recipe["encoder_wait"]
     for group in optimizer.param_groups:
@@ -488,7 +488,7 @@ def read_index(path: Path) -> list[Path]:
 
 
 def read_depth(path: Path) -> np.ndarray:
-    """Read (H, W) float32 depth. Codes 1 to 65534 span `near` to `far` (PNG text chunks)."""
+    """Read (H, W) float32 depth. Values 1..65534 are log-spaced from the PNG's `near` to `far`."""
     with Image.open(path) as file:
         code = np.asarray(file, np.float32)
         text: dict[Any, Any] = file.info
@@ -514,7 +514,7 @@ def read_intrinsics(path: Path) -> np.ndarray:
 
 
 def read_image(path: Path) -> np.ndarray:
-    """(H, W, 3) uint8 RGB."""
+    """Read an image as (H, W, 3) uint8 RGB."""
     with Image.open(path) as image:
         has_16_bits = ";16" in str(image.tile)  # Pillow drops the low byte: 14-bit data is dark
         pixels = np.array(image.convert("RGB"))
@@ -525,7 +525,7 @@ def read_image(path: Path) -> np.ndarray:
 
 
 def _uses_16_bits(path: Path) -> bool:
-    """Whether any of up to 8 colour images sampled from `path`'s folder uses more than 14 bits."""
+    """Whether any colour image in `path`'s folder uses over 14 bits. Checks at most 8 files."""
     files = sorted(path.parent.glob(f"*{path.suffix}"))
     images = (cv2.imread(str(file), cv2.IMREAD_UNCHANGED) for file in files[:: len(files) // 8 + 1])
     return any(it is not None and it.ndim == 3 and it[..., :3].max() >= 2**14 for it in images)
@@ -579,7 +579,7 @@ def _stream_batches(
 
 
 def _new_or_resumed_model(recipe: Recipe, saved: dict[str, Any], path: Path) -> tuple[MoGe, Recipe]:
-    """Return (model, recipe), with the weights of checkpoint `saved`, or else initial weights."""
+    """Return (model, recipe). Loads checkpoint `saved` if resuming, else the initial weights."""
     torch.manual_seed(recipe["seed"])  # the same initial weights on all ranks
     if saved:
         model = build_model(recipe)
@@ -627,8 +627,8 @@ def initial_model(recipe: Recipe) -> tuple[MoGe, Recipe]:
 
 
 def _with_preserved(model: MoGe, recipe: Recipe) -> Recipe:
-    """Set which outputs to distil, so that fine-tuning does not degrade them: "preserve" lists the
-    outputs with no ground truth at all, "protect" the outputs that lack it in some images.
+    """Add to `recipe` the outputs to distil from the initial model, so that they do not degrade.
+    Outputs in "preserve" have no labels at all. Outputs in "protect" lack labels in some images.
     """
     if recipe.get("preserve") is not None:
         return recipe
@@ -643,7 +643,7 @@ def _with_preserved(model: MoGe, recipe: Recipe) -> Recipe:
 
 
 def _teacher(model: MoGe, recipe: Recipe, saved: dict[str, Any]) -> MoGe | None:
-    """Return a frozen copy of the initial model to distil unlabelled outputs from, or None."""
+    """Return a frozen copy of the initial model for distillation, or None if none is needed."""
     if not (recipe.get("protect") or set(recipe["preserve"]) - {"mask"}):
         return None
     frozen = {id(value): value for value in model.parameters() if not value.requires_grad}
@@ -686,7 +686,7 @@ def parse_args() -> argparse.Namespace:
 
 
 def choose_recipe(args: argparse.Namespace, saved: dict[str, Any]) -> Recipe:
-    """Return the default recipe, or the saved one when resuming, with command-line overrides."""
+    """Return the default recipe (the saved one if resuming), updated with command-line options."""
     recipe = TINY if args.tiny else PUBLISHED
     given = {key: value for key, value in vars(args).items() if value is not None}
     options = {key: value for key, value in given.items() if key in recipe}
@@ -776,7 +776,7 @@ def save_checkpoint(checkpoint: dict[str, Any], path: Path) -> None:
 
 
 def _stored_config(model: MoGe, recipe: Recipe) -> dict[str, Any]:
-    """Return the model arguments to save, with the trained token range, which inference uses."""
+    """Return the model arguments to save. Inference then uses the training range of num_tokens."""
     trained = tuple(recipe["num_tokens"])
     if getattr(model, "num_tokens_range", trained) == trained:
         return recipe["model"]
@@ -831,7 +831,7 @@ class _LossLog:
 def write_scalars(
     writer: SummaryWriter, step: int, loss: float, lr: float, history: list[Batch]
 ) -> None:
-    """Log `loss`, `lr` and train.py's TensorBoard tags. Terms are means over rank 0's batches."""
+    """Log `loss`, `lr` and each loss term's mean on rank 0, with train.py's TensorBoard tags."""
     values = {}
     for name in history[0]:
         values[f"loss/{name}"] = torch.stack([terms[name] for terms in history]).nanmean().item()
@@ -895,7 +895,7 @@ EARLIER: Recipe = {
 
 
 def version_2_loss(out: Batch, truth: Batch, recipe: Recipe) -> Tensor:
-    """(B,): the sum of `version_2_terms`, for code that was written for earlier versions."""
+    """Return the sum (B,) of MoGe-2's `version_2_terms`. Kept for backward compatibility."""
     return torch.stack(list(version_2_terms(out, truth, recipe).values())).sum(0)
 
 

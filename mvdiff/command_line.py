@@ -1,4 +1,4 @@
-"""The options that all five trainers share. Here they are keys of configs/default.yaml already."""
+"""Handles the options that all five trainers share. mvdiff's config uses the same names."""
 
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -45,7 +45,10 @@ def _translate(cfg: Config) -> bool:
 
 
 def _take_image_size(cfg: Config) -> None:
-    """Sets `data.resolution` from Wonder3D's `img_wh`, except in old runs that ignored that key."""
+    """Sets `data.resolution` from the official Wonder3D option `img_wh`.
+
+    Does nothing when resuming a run from a version that ignored `img_wh`.
+    """
     size = cfg.ignored.get(_IMAGE_SIZE)
     is_square = isinstance(size, list) and len(size) == 2 and size[0] == size[1]
     if not is_square or size[0] == cfg.data.resolution or cfg.last_given("data.resolution"):

@@ -11,9 +11,9 @@ python mvdiff/infer.py IMAGE --checkpoint OUT
 
 These are the published network, loss and optimizer with simpler data loading: use train.py to
 reproduce the paper. The differences that change the trained model:
-- objects are sampled with replacement from all in DATA: there are no lists of objects to use,
-  skip or hold out
-- CLIP's input is resized without antialiasing, as officially; train.py resizes it as in sampling
+- Objects are sampled with replacement from all of DATA. There are no lists of objects to use, skip
+  or hold out.
+- CLIP's input is resized without antialiasing, as in the official code. train.py matches inference.
 
 Rerun the same command to resume with the run's original settings. This file needs only model.py,
 loss.py and nets/, and tiny/ for --tiny. Only train.py has: cached latents, other views and kinds of
@@ -384,8 +384,8 @@ class Samples(Dataset):
     def load(
         self, index: int, rng: np.random.Generator, domains: tuple[str, ...]
     ) -> dict[str, np.ndarray]:
-        """Load an object in D `domains` ("normal" or "color"). Returns the target views "pictures"
-        (D, 6, 3, S, S) and the input "condition" (3, S, S), both in [-1, 1]; "camera" (D, 6, 10).
+        """Load an object in D `domains` ("normal", "color"). Returns "pictures" (D, 6, 3, S, S),
+        the targets, and "condition" (3, S, S), the input, both in [-1, 1], and "camera" (D, 6, 10).
         """
         folder = self.usable(index)
         background = float(rng.choice([1, 0, -1])) if self.augment else 1.0
@@ -397,7 +397,7 @@ class Samples(Dataset):
         }
 
     def read(self, folder: Path, domain: str, view: str, background: float) -> np.ndarray:
-        """A view (3, S, S) in [-1, 1], on a background. Normals are in the front camera's axes."""
+        """Read a view (3, S, S) in [-1, 1] on `background`. Normals use the front camera's axes."""
         ending = f"000_{view}{self.suffix(folder)}"
         path = folder / f"{'rgb' if domain == 'color' else 'normals'}_{ending}"
         if not path.is_file():
@@ -468,7 +468,7 @@ def _stream_batches(
 
 
 def _new_or_resumed_model(recipe: Recipe, saved: dict[str, Any], path: Path) -> tuple[UNet, Recipe]:
-    """Return (model, recipe), with the weights of checkpoint `saved`, or else initial weights."""
+    """Return (model, recipe). Loads checkpoint `saved` if resuming, else the initial weights."""
     torch.manual_seed(recipe["seed"])  # the same initial weights on all ranks
     if saved:
         model = build_model(recipe)
@@ -525,7 +525,7 @@ def initial_model(recipe: Recipe) -> tuple[UNet, Recipe]:
 
 
 def load_frozen(source: str | Path, recipe: Recipe) -> tuple[Frozen, dict[str, dict]]:
-    """The autoencoder, the image encoder and the noise schedule, and the config of each."""
+    """Load the frozen autoencoder, image encoder and noise schedule. Also returns their configs."""
     configs = {part: read_config(source, part) for part in ("vae", "image_encoder", "scheduler")}
     if recipe["prediction_type"]:
         configs["scheduler"]["prediction_type"] = recipe["prediction_type"]
@@ -554,7 +554,7 @@ def find_part(source: str | Path, part: str, files: list[str]) -> Path:
 
 
 def write_pipeline(out: Path, frozen: Frozen, configs: dict[str, dict], recipe: Recipe) -> None:
-    """Write the pipeline, except the UNet's weights, in the layout for --checkpoint and --init."""
+    """Write the diffusers folder that --checkpoint and --init read, except the UNet's weights."""
     sampling = {key: recipe[key] for key in ("guidance", "object_size")}
     sampling["prediction_type"] = frozen.diffusion.prediction_type
     if "sampling_steps" in recipe:
@@ -599,7 +599,7 @@ def parse_args() -> argparse.Namespace:
 
 
 def choose_recipe(args: argparse.Namespace, saved: dict[str, Any]) -> Recipe:
-    """Return the default recipe, or the saved one when resuming, with command-line overrides."""
+    """Return the default recipe (the saved one if resuming), updated with command-line options."""
     recipe = TINY if args.tiny else PUBLISHED
     if args.stage == 2:
         recipe = recipe | STAGE_2
@@ -747,7 +747,7 @@ class _LossLog:
 def write_scalars(
     writer: SummaryWriter, step: int, loss: float, lr: float, history: list[Batch]
 ) -> None:
-    """Log `loss`, `lr` and train.py's TensorBoard tags. Terms are means over rank 0's batches."""
+    """Log `loss`, `lr` and each loss term's mean on rank 0, with train.py's TensorBoard tags."""
     values = {}
     for name in history[0]:
         values[f"loss/{name}"] = torch.stack([terms[name] for terms in history]).nanmean().item()

@@ -19,7 +19,7 @@ __path__.append(str(_COMPAT))
 if not TYPE_CHECKING:  # a type checker would accept any name
 
     def __getattr__(name):
-        """A moved module that a program uses without importing it, as another one once did."""
+        """Imports the module `name` from compat/ on first access, for backward compatibility."""
         if name not in [path.stem for path in _COMPAT.glob("[!_]*")]:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         return import_module(f".{name}", __name__)

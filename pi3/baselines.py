@@ -77,7 +77,10 @@ def motion(a: np.ndarray, b: np.ndarray, threshold: float) -> tuple[np.ndarray, 
 def essential_matrix(
     a: np.ndarray, b: np.ndarray, threshold: float
 ) -> tuple[np.ndarray | None, np.ndarray]:
-    """The essential matrix (3, 3) or None, and its inliers (n,). Arguments: see `motion`."""
+    """Returns the essential matrix (3, 3), or None on failure, and the inlier mask (n,).
+
+    a, b: matched points (n, 2). These and the RANSAC `threshold` are in normalized coordinates.
+    """
     if len(a) >= 8:
         E, fits = cv2.findEssentialMat(a, b, np.eye(3), cv2.USAC_MAGSAC, 0.999, threshold)
         if E is not None and E.shape == (3, 3):

@@ -44,7 +44,7 @@ def _translate(cfg: Config) -> None:
 
 
 def _set_random_resolution(cfg: Config, switch: Given) -> None:
-    """Applies the official option `train.random_reslution`.
+    """Applies the official option `train.random_reslution` (sic), which varies the image size.
 
     If true, it overrides a `data.resolution` from the same file or command line, in either order.
     """

@@ -10,13 +10,13 @@ python pi3/infer.py IMAGES --checkpoint OUT
 
 These are the published network, losses and optimizer of stage 1 with simpler augmentation: use
 train.py for the official recipe. The differences that change the trained model:
-- crops are centred on the image, not on the principal point, and zoom by up to 1.15; only
-  brightness and gamma change: no contrast, saturation, hue, JPEG or blur
-- frames are sampled at random from a window as long as train.py's, not spread evenly over it;
-  ScanNet and CO3D have no windows of their own; a view without depth is not resampled
-- normals are trained on any depth, also on sparse or noisy depth
-- sequences are sampled from one folder, not from a weighted mixture of data sets
-- fine-tuning resizes whole frames, as inference does
+- Crops are centred on the image, not on the principal point, and zoom by up to 1.15. Colour jitter
+  is only brightness and gamma, without contrast, saturation, hue, JPEG or blur.
+- Frames are drawn at random from a window as long as train.py's, instead of evenly spaced. ScanNet
+  and CO3D use the default window length. A view without depth is kept, not redrawn.
+- Normals are supervised by all depth maps, even sparse or noisy ones.
+- Sequences are sampled from one folder, not from a weighted mixture of data sets.
+- Fine-tuning resizes whole frames, as inference does.
 
 Rerun the same command to resume with the run's original settings. This file needs only model.py,
 loss.py and nets/. Only train.py has: stages 2 and 3 (large images, the confidence head), Pi3X, more
@@ -384,7 +384,7 @@ class Samples(Dataset):
             return image.size
 
     def shaped_like(self, index: int) -> "Samples":
-        """Return a copy of the data set, with `size` set as for inference on sequence `index`."""
+        """Return a copy of the data set that uses the inference image size of sequence `index`."""
         shaped = copy.copy(self)
         shaped.whole = self.shape(index)
         shaped.size = inference_size(shaped.whole, math.prod(self.size))[::-1]
@@ -405,7 +405,7 @@ class Samples(Dataset):
             files = [file for file in files if file not in unusable]
 
     def load(self, index: int, rng: np.random.Generator, views: int) -> dict[str, Tensor]:
-        """Return the stacked outputs of `read` for `views` random frames of sequence `index`."""
+        """Return images, depth, intrinsics and poses of `views` random frames of a sequence."""
         index = self.usable(index)
         frames = []
         for file in self.choose(self.files[index], rng, views):
@@ -468,7 +468,7 @@ def find_depth(folder: Path, image: Path) -> Path:
 
 
 def read_own(folder: Path, image: Path) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """Depth, intrinsics and pose of color/X.jpg."""
+    """Read the depth, intrinsics and pose of an image in the layout NAME/color/X.jpg."""
     if (folder / "camera.json").is_file():
         raise ValueError("camera.json is not supported by plain.py: run pi3/tools/data.py convert")
     path = folder / "intrinsics" / f"{image.stem}.txt"
@@ -490,7 +490,7 @@ def read_own(folder: Path, image: Path) -> tuple[np.ndarray, np.ndarray, np.ndar
 
 
 def read_tartanair(folder: Path, image: Path) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """Depth, intrinsics and pose of image_left/000000_left.png."""
+    """Read the depth, intrinsics and pose of a TartanAir image, image_left/000000_left.png."""
     depth = read_depth(folder / "depth_left" / f"{image.stem}_depth.npy")
     depth[depth >= 80] = 0  # the sky, and what is too far away, as in train.py
     scale = depth.shape[1] / 640
@@ -537,7 +537,7 @@ def list_images(folder: Path) -> list[Path]:
 
 
 def read_image(path: Path) -> np.ndarray:
-    """(H, W, 3) uint8 RGB."""
+    """Read an image as (H, W, 3) uint8 RGB."""
     with Image.open(path) as image:
         has_16_bits = ";16" in str(image.tile)  # Pillow drops the low byte: 14-bit data is dark
         pixels = np.array(image.convert("RGB"))
@@ -548,7 +548,7 @@ def read_image(path: Path) -> np.ndarray:
 
 
 def _uses_16_bits(path: Path) -> bool:
-    """Whether any of up to 8 colour images sampled from `path`'s folder uses more than 14 bits."""
+    """Whether any colour image in `path`'s folder uses over 14 bits. Checks at most 8 files."""
     files = sorted(path.parent.glob(f"*{path.suffix}"))
     images = (cv2.imread(str(file), cv2.IMREAD_UNCHANGED) for file in files[:: len(files) // 8 + 1])
     return any(it is not None and it.ndim == 3 and it[..., :3].max() >= 2**14 for it in images)
@@ -602,7 +602,7 @@ def _stream_batches(
 
 
 def _new_or_resumed_model(recipe: Recipe, saved: dict[str, Any], path: Path) -> tuple[Pi3, Recipe]:
-    """Return (model, recipe), with the weights of checkpoint `saved`, or else initial weights."""
+    """Return (model, recipe). Loads checkpoint `saved` if resuming, else the initial weights."""
     torch.manual_seed(recipe["seed"])  # the same initial weights on all ranks
     if saved:
         model = build_model(recipe)
@@ -678,7 +678,7 @@ def parse_args() -> argparse.Namespace:
 
 
 def choose_recipe(args: argparse.Namespace, saved: dict[str, Any]) -> Recipe:
-    """Return the default recipe, or the saved one when resuming, with command-line overrides."""
+    """Return the default recipe (the saved one if resuming), updated with command-line options."""
     recipe = TINY if args.tiny else PUBLISHED
     given = {key: value for key, value in vars(args).items() if value is not None}
     options = {key: value for key, value in given.items() if key in recipe}
@@ -814,7 +814,7 @@ class _LossLog:
 def write_scalars(
     writer: SummaryWriter, step: int, loss: float, lr: float, history: list[Batch]
 ) -> None:
-    """Log `loss`, `lr` and train.py's TensorBoard tags. Terms are means over rank 0's batches."""
+    """Log `loss`, `lr` and each loss term's mean on rank 0, with train.py's TensorBoard tags."""
     values = {}
     for name in history[0]:
         values[f"loss/{name}"] = torch.stack([terms[name] for terms in history]).nanmean().item()
@@ -846,7 +846,7 @@ def _print_summary(model: nn.Module, recipe: Recipe, written: Recipe, world_size
 
 
 def _warn_of_clipping(history: list[Batch], limit: float) -> None:
-    """Warn if most batches since the last log line gave no gradient."""
+    """Warn if most batches in `history` gave no gradient because their loss exceeded `limit`."""
     clipped = int((torch.stack([terms["loss"] for terms in history]) > limit).sum())
     if 2 * clipped > len(history):
         fault = f"{clipped} of {len(history)} batches produced no gradient"

@@ -1,4 +1,7 @@
-"""Keeps the first version's codec.py command and functions; see codes.py and tools/data.py."""
+"""Backward compatibility: running this file runs `tools/data.py recode`.
+
+Importing it provides the disparity encoders and decoders of formats/codes.py.
+"""
 
 if __name__ == "__main__":
     import runpy

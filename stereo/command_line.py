@@ -75,7 +75,7 @@ def _set_val(cfg: Config, val: Given) -> None:
 
 
 def _part(root: str, name: str) -> str:
-    """Returns the subfolder `name` (train or val) of a `convert --val` output, else `root`."""
+    """Returns the subfolder `name` of `root` if `root` has both train/ and val/, else `root`."""
     parts = {part: inside(root, part) for part in ("train", "val")}
     return str(parts[name]) if all(parts.values()) else root
 
@@ -96,7 +96,7 @@ def idle_options(cfg: Config, sources: Iterable[Any]) -> Iterator[Idle]:
 
 
 def warn_of_unused_iterations(cfg: Config, warn: Callable[[str], None]) -> None:
-    """Warns if `train_iters` is raised above `val.iters`, which the saved weights will use."""
+    """Warns if `train_iters` exceeds `val.iters`, the iteration count saved with the weights."""
     trained, validated = cfg.last_given("train_iters"), cfg.last_given("val.iters")
     is_deliberate = validated and (validated.typed or (trained and trained.file == validated.file))
     if trained and cfg.train_iters > cfg.val.iters and not is_deliberate:

@@ -10,11 +10,11 @@ python stereo/infer.py LEFT RIGHT --checkpoint OUT
 
 These are the published network, losses and optimizer with simpler augmentation: use train.py to
 reproduce the paper. The differences that change the trained model:
-- only brightness and gamma change, and alike in both views: no contrast, saturation or hue, and no
-  pairs whose views differ in colour (20 % in train.py)
-- no stretching, eraser or vertical misalignment; a crop without ground truth is not resampled
-- pairs are sampled with replacement from one folder, not from a weighted mixture of data sets
-- the EMA has a warm-up, which matters in short runs
+- Colour jitter is only brightness and gamma, without contrast, saturation or hue. It is the same in
+  both views, whereas train.py jitters the views separately in 20 % of the pairs.
+- No stretching, eraser or vertical misalignment. A crop without ground truth is kept, not redrawn.
+- Pairs are sampled with replacement from one folder, not from a weighted mixture of data sets.
+- The EMA has a warm-up, which matters in short runs.
 
 Rerun the same command to resume with the run's original settings. This file needs only model.py,
 loss.py and nets/. Only train.py has: twenty data layouts, packed and remote data, data checks,
@@ -296,7 +296,7 @@ def update_ema(ema: dict[str, Tensor], trained: dict[str, Tensor], step: int, de
 
 
 class Samples(Dataset):
-    """Rectified pairs in FSD's layout, in one folder or in a tree of them.
+    """Rectified pairs in the layout of FoundationStereo's data set (FSD), at any folder depth.
 
     left/rgb/X.jpg, right/rgb/X.jpg    or .png, .webp
     left/disparity/X.png               RGB: (65025 R + 255 G + B) / 1000 pixels, 0 where unknown
@@ -375,7 +375,7 @@ def _is_hidden(path: Path) -> bool:
 
 
 def read_disparity(path: Path) -> np.ndarray:
-    """(H, W) float32 in pixels, 0 where unknown."""
+    """Read a disparity map as (H, W) float32 in pixels, 0 where unknown."""
     if not path.is_file() and path.with_suffix(".npy").is_file():
         return np.load(path.with_suffix(".npy"))
     with Image.open(path) as image:
@@ -386,7 +386,7 @@ def read_disparity(path: Path) -> np.ndarray:
 
 
 def read_image(path: Path) -> np.ndarray:
-    """(H, W, 3) uint8 RGB."""
+    """Read an image as (H, W, 3) uint8 RGB."""
     with Image.open(path) as image:
         has_16_bits = ";16" in str(image.tile)  # Pillow drops the low byte: 14-bit data is dark
         pixels = np.array(image.convert("RGB"))
@@ -397,7 +397,7 @@ def read_image(path: Path) -> np.ndarray:
 
 
 def _uses_16_bits(path: Path) -> bool:
-    """Whether any of up to 8 colour images sampled from `path`'s folder uses more than 14 bits."""
+    """Whether any colour image in `path`'s folder uses over 14 bits. Checks at most 8 files."""
     files = sorted(path.parent.glob(f"*{path.suffix}"))
     images = (cv2.imread(str(file), cv2.IMREAD_UNCHANGED) for file in files[:: len(files) // 8 + 1])
     return any(it is not None and it.ndim == 3 and it[..., :3].max() >= 2**14 for it in images)
@@ -445,7 +445,7 @@ def _stream_batches(
 def _new_or_resumed_model(
     recipe: Recipe, saved: dict[str, Any], path: Path
 ) -> tuple[FoundationStereo, Recipe]:
-    """Return (model, recipe), with the weights of checkpoint `saved`, or else initial weights."""
+    """Return (model, recipe). Loads checkpoint `saved` if resuming, else the initial weights."""
     torch.manual_seed(recipe["seed"])  # the same initial weights on all ranks
     if saved:
         model = build_model(recipe)
@@ -504,7 +504,7 @@ def initial_model(recipe: Recipe) -> tuple[FoundationStereo, Recipe]:
 
 
 def vit_size_of(weights: dict[str, Tensor]) -> str | None:
-    """Return vits, vitb or vitl from the Depth Anything encoder's width in `weights`, or None."""
+    """Return the size of the Depth Anything encoder in `weights`: vits, vitb, vitl or None."""
     sizes = {variant[0]: size for size, variant in VARIANTS.items()}
     for name, value in weights.items():
         if name.endswith("pretrained.norm.weight"):
@@ -539,7 +539,7 @@ def parse_args() -> argparse.Namespace:
 
 
 def choose_recipe(args: argparse.Namespace, saved: dict[str, Any]) -> Recipe:
-    """Return the default recipe, or the saved one when resuming, with command-line overrides."""
+    """Return the default recipe (the saved one if resuming), updated with command-line options."""
     recipe = TINY if args.tiny else PUBLISHED
     given = {key: value for key, value in vars(args).items() if value is not None}
     options = {key: value for key, value in given.items() if key in recipe}
@@ -688,7 +688,7 @@ class _RangeCheck:
             self.beyond += (batch["disparity"] >= self.max_disp).sum()
 
     def warn(self, is_last: bool) -> None:
-        """Warn once: when over 1 % are out of range, or at the end if any are. Syncs the GPU."""
+        """Warn once if over 1 % of labels are out of range, or any at the end. Syncs the GPU."""
         share = int(self.beyond) / max(1, int(self.known))
         if not self.has_warned and share > (0 if is_last else 0.01):
             self.has_warned = True
@@ -700,7 +700,7 @@ class _RangeCheck:
 def write_scalars(
     writer: SummaryWriter, step: int, loss: float, lr: float, history: list[Batch]
 ) -> None:
-    """Log `loss`, `lr` and train.py's TensorBoard tags. Terms are means over rank 0's batches."""
+    """Log `loss`, `lr` and each loss term's mean on rank 0, with train.py's TensorBoard tags."""
     values = {}
     for name in history[0]:
         values[f"loss/{name}"] = torch.stack([terms[name] for terms in history]).nanmean().item()

@@ -1,4 +1,7 @@
-"""Keeps the first version's textures.py command and functions; see tools/data.py."""
+"""Backward compatibility: running this file runs `tools/data.py textures`.
+
+Importing it provides the functions of tools/data.py that generate random textured stereo pairs.
+"""
 
 if __name__ == "__main__":
     import runpy

@@ -61,7 +61,10 @@ def place_of(material: dict) -> dict:
 
 
 def move(uv: np.ndarray, place: dict) -> np.ndarray:
-    """Applies the transform from `place_of` to UV coordinates (..., 2) with v = 0 at the bottom."""
+    """Applies the texture offset, rotation and scale in `place` to UV coordinates (..., 2).
+
+    Input and output have v = 0 at the bottom.
+    """
     cos, sin = np.cos(place.get("rotation", 0)), np.sin(place.get("rotation", 0))
     uv = uv * [1, -1] + [0, 1]  # glTF has v = 0 at the top
     uv = uv * place.get("scale", 1) @ [[cos, -sin], [sin, cos]] + place.get("offset", 0)

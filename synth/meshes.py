@@ -216,8 +216,8 @@ def find_file(folder: Path, name: str) -> Path | None:
 def with_holes(rgb: np.ndarray, alpha: np.ndarray) -> np.ndarray:
     """Returns an RGBA texture (h, w, 4) if `alpha` is partly transparent, otherwise `rgb`.
 
-    Fully transparent pixels get the mean colour, so that they do not darken the edges. An `alpha`
-    that is transparent everywhere is assumed not to be opacity, and is ignored.
+    Fully transparent pixels get the mean colour, so that they do not darken the edges. If `alpha`
+    is transparent everywhere, it probably does not encode opacity, so it is ignored.
     """
     seen = alpha >= 0.5
     if seen.all() or not seen.any():
@@ -260,7 +260,10 @@ def read_polygons(path: Path) -> Mesh:
 
 
 def _check_counts(path: Path) -> None:
-    """Raises ValueError if a PLY header claims impossible counts, which meshio would allocate."""
+    """Raises ValueError if a PLY header claims more vertices or faces than the file can hold.
+
+    meshio would otherwise allocate memory for all of them.
+    """
     with open(path, "rb") as file:
         header = file.read(2**16).partition(b"end_header")[0].decode("latin-1")
     for kind, count in re.findall(r"^element\s+(vertex|face)\s+(\d+)", header, re.MULTILINE):
@@ -270,7 +273,7 @@ def _check_counts(path: Path) -> None:
 
 
 def read_scene(path: Path) -> Mesh:
-    """The triangles of all parts of a file that trimesh reads, such as .glb, .ply or .stl."""
+    """Reads a file such as .glb, .ply or .stl with trimesh, and merges its parts into one mesh."""
     import trimesh
     from trimesh.resolvers import FilePathResolver
 

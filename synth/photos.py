@@ -24,7 +24,7 @@ def find_photos(folder: Path | None) -> list[Path]:
 
 
 def photo_settings(photos: Sequence[Path]) -> dict:
-    """Returns the photographs' names and content digest, for `output.stamp` to record."""
+    """Returns the photographs' names and a hash of their contents, to store with the data set."""
     settings: dict = {"photos": [file.name for file in photos]}
     if photos:
         settings["photo_digest"] = content_digest(fingerprints(Path(), map(str, photos)))

@@ -23,10 +23,10 @@ def face_normals(corners: np.ndarray) -> np.ndarray:
 
 
 def complete_normals(corners: np.ndarray, normals: np.ndarray) -> np.ndarray:
-    """Returns unit normals (F, 3, 3) for triangle `corners` (F, 3, 3), filling in zero `normals`.
+    """Returns unit vertex normals (F, 3, 3), computing those that are missing (zero) in `normals`.
 
-    A missing normal is the angle-weighted mean over the triangles that share the vertex, excluding
-    triangles across a sharp edge (see ROUND).
+    A computed normal is the angle-weighted mean over the triangles that share the vertex, excluding
+    triangles across a sharp edge (see ROUND). corners: the triangles' vertices (F, 3, 3).
     """
     is_known = np.abs(normals).sum(-1, keepdims=True) > 0
     if is_known.all():
@@ -69,7 +69,7 @@ def triangulate(places: np.ndarray, sizes: np.ndarray) -> np.ndarray:
 def cut_ears(polygon: np.ndarray, normal: np.ndarray, fan: np.ndarray) -> np.ndarray:
     """Triangulates a concave polygon (N, 3) into triangles (T, 3).
 
-    Returns `fan` if the package mapbox_earcut is not installed.
+    Falls back to the given triangle `fan` if the package mapbox_earcut is not installed.
     """
     try:
         from mapbox_earcut import triangulate_float64

@@ -1,7 +1,8 @@
 """Caches parsed files and folder listings until the file or folder changes.
 
-Every cache that is keyed by a path uses `until_changed`. It checks the file on every call. During a
-training run it checks only once, so that loading a sample needs no extra file system calls.
+Every cache that is keyed by a path uses `until_changed`. Outside training, each call checks whether
+the file has changed. A training run checks each file only once, so that loading a sample needs no
+extra file system calls.
 """
 
 import os

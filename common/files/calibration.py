@@ -54,9 +54,10 @@ def sections_in(text: str) -> list[Section]:
 
 
 def entries_in(text: str) -> list[tuple[str | None, str]]:
-    """Returns (prefix, "key: value") for each scalar in YAML or JSON; (None, line) for other text.
+    """Lists the entries of a calibration file as (section prefix, text).
 
-    `prefix` is the key path of the mapping that holds the scalar: the names of that section and its
+    YAML and JSON give (prefix, "key: value") for each scalar. Other text gives (None, line).
+    prefix: the key path of the mapping that holds the scalar. The names of that section and its
     subsections start with it. It is None if the mapping repeats keys, so the section is ambiguous.
     """
     entries = [it for node in _documents(text) for it in _entries_below(node, "", set())]

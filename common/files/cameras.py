@@ -57,7 +57,7 @@ def read_camera(path: str | Path, image: Path | None = None, name: str | None = 
     """Reads a camera from a text, YAML or JSON file.
 
     The file may hold named values, the numbers fx fy cx cy (k1 k2 ...), or a matrix. If it has
-    several cameras, `name` and `image` select one: see `choose`.
+    several cameras, `choose` selects one by the camera's `name` and the size of `image`.
     """
     text, sections, cameras, warning = _parse(path)
     with blame(path):
@@ -76,7 +76,7 @@ def read_camera(path: str | Path, image: Path | None = None, name: str | None = 
 
 @until_changed
 def _parse(path: str | Path) -> tuple[str, list[Section], list[Section], str]:
-    """The text of a file, its sections, its cameras, and a warning about their lens."""
+    """Returns a calibration file's (text, sections, cameras, fisheye warning or "")."""
     text = storage.read_text(path)
     with blame(path):
         sections = sections_in(text) if re.search("[a-df-z]", text, re.IGNORECASE) else []
@@ -134,7 +134,7 @@ def matrix_key(camera: Section) -> tuple:
 
 
 def cameras_in(sections: list[Section]) -> list[Section]:
-    """A section for each camera, with the keys of SCALARS, "k", "distortion" and "size"."""
+    """Returns one section per camera, with the standard keys SCALARS, "k", "distortion", "size"."""
     parts = [part for section in sections for part in split_by_camera(section)]
     is_camera = lambda part: not {"fx", "k", "p"}.isdisjoint(part.fields)
     if not any(map(is_camera, parts)):  # last resort: accept fx fy cx cy under any key
@@ -164,7 +164,10 @@ def cameras_in(sections: list[Section]) -> list[Section]:
 
 
 def belongs_to(part: Section, camera: Section, cameras: int) -> bool:
-    """Whether the non-camera section `part` describes `camera`. cameras: their total number."""
+    """Whether the section `part`, which has no intrinsics of its own, describes `camera`.
+
+    cameras: the number of cameras in the file.
+    """
     if re.search(r"\broi\b", part.name) or (is_of_depth(part) and not is_of_depth(camera)):
         return False
     parent = camera.name.rpartition(" ")[0]
@@ -191,7 +194,10 @@ def split_by_camera(section: Section) -> list[Section]:
 
 
 def role_of(key: str, numbers: list[float]) -> str | None:
-    """Returns the camera field that `numbers` represent, by `key` or by their form; or None."""
+    """Returns which camera parameter `numbers` hold, such as "fx", "k" or "distortion"; or None.
+
+    It is inferred from their name, `key`, and from their count and values.
+    """
     if len(numbers) == 1:
         key = {"mx": "cx", "my": "cy"}.get(key, key)  # ScanNet
         key = re.sub(".*(width|height)$", r"\1", key) if "sensor" not in key else key

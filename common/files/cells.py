@@ -22,8 +22,10 @@ Rows = dict[int, list[str]]  # {line number: cells}
 
 
 def fields_of(text: str) -> list[tuple[str, list[float]]]:
-    """The names in a text, each with the numbers after or below it: `fx: 585.5`, `fx 585,5`,
-    `K = [585.5, 0, ...`, or a header above one row. Numbers without a name come first, under "".
+    """Parses `text` into a list of (label, numbers), such as ("fx", [585.5]).
+
+    Accepts `fx: 585.5`, `fx 585,5` (a decimal comma), `K = [585.5, 0, ...]`, or a header line above
+    one row of numbers. The first entry has the label "" and holds any numbers before all labels.
     """
     lines = words_of(text)
     kinds = [set(map(is_number, words)) for words in lines]
@@ -44,10 +46,10 @@ def fields_of(text: str) -> list[tuple[str, list[float]]]:
 
 
 def read_numbers(path: str | Path, counts: Sequence[int]) -> np.ndarray:
-    """Returns all numbers in a file.
+    """Returns the numbers in a text file.
 
-    If their count is not in `counts`, but that of the purely numeric lines is, returns only the
-    numbers on those lines.
+    counts: the expected lengths of the result. Numbers on lines that also contain words are left
+    out if that turns an unexpected length into an expected one.
     """
     text = storage.read_text(path)
     with suppress(ValueError):  # 3x faster, and most files hold only numbers
@@ -105,8 +107,8 @@ def split(text: str, separators: str) -> Rows:
 def count_numbers(rows: Rows) -> int:
     """Counts the numeric cells.
 
-    Returns 0 if an inner cell is a lone "," or ";": the text was then split at its padding instead
-    of its separator.
+    Returns 0 if a cell in the middle of a row is just "," or ";". That means the text was split at
+    the whitespace around its real separator.
     """
     if any(cell in (",", ";") for cells in rows.values() for cell in cells[1:-1]):
         return 0
@@ -115,7 +117,10 @@ def count_numbers(rows: Rows) -> int:
 
 
 def has_dots_for_thousands(rows: Rows) -> bool:
-    """Whether some comma must be a decimal mark, and every dot can be a thousands separator."""
+    """Whether numbers are written as in 1.320,5, with a decimal comma and dots for thousands.
+
+    True if some comma must be a decimal mark, and every dot can be a thousands separator.
+    """
     cells = [cell for cells in rows.values() for cell in cells]
     numbers = [cell for cell in cells if NUMBER.fullmatch(cell) or DOTTED.fullmatch(cell)]
     commas = [number for number in numbers if re.search(r",\d", number)]

@@ -1,8 +1,9 @@
-"""Records the source of a derived copy of a data set, and detects when that source changes.
+"""Detects when a derived copy of a data set, such as a packed one, is out of date.
 
-A command takes a `snapshot` of the source before reading it, and stores the snapshot in the copy
-with `save`. `storage.open_root` calls `check`, which warns if the copy is outdated and prints the
-command that updates it. A copy whose record or source is missing is used unchecked.
+The command that makes the copy takes a `snapshot` of the source before reading it, and stores the
+snapshot in the copy with `save`. `storage.open_root` calls `check`, which warns if the copy is
+outdated and prints the command that updates it. If the snapshot or the source is missing, the copy
+is used unchecked.
 """
 
 import hashlib
@@ -35,7 +36,9 @@ printed: list[str] = []  # printed lines that the run still has to write to log.
 
 
 def snapshot(copy: Path, source: str | Path, pattern: str, words: Sequence[object]) -> Snapshot:
-    """Returns the current state of `source`. "files" is None if there are more than MAX_FILES.
+    """Returns a snapshot of `source`: its location, file fingerprints and update command.
+
+    The fingerprints, under "files", are None if the source has more than MAX_FILES matching files.
 
     pattern: a regular expression for the paths in the source that the copy depends on.
     words: the command that updates the copy, as in ["lbm", "prepare", "SOURCE", "--out", "COPY"].
@@ -118,14 +121,17 @@ def skip(copy: Path) -> None:
 
 
 def sources_of(copy: Path) -> list[Path]:
-    """Returns the possible locations of a copy's sources; [] if it has no readable record."""
+    """Returns the paths where the sources of `copy` may be; [] if it has no readable snapshot."""
     with suppress(OSError, ValueError):
         return [place for old in _load(copy) for place in _places(copy, old)]
     return []
 
 
 def _places(copy: Path, old: Snapshot) -> list[Path]:
-    """Returns the source's path if it moved along with the copy, then its original path."""
+    """Returns the paths where the source may be: relative to `copy`, then the original path.
+
+    The first is valid if the source and the copy were moved together.
+    """
     return [Path(os.path.normpath(copy.resolve() / path)) for path in old["paths"]]
 
 
@@ -170,8 +176,8 @@ def _compare(copy: Path, old: Snapshot, given: Path | None) -> Path | None:
 def _changed(source: Path, stamps: dict[str, list], recorded: dict[str, list]) -> list[str]:
     """Returns the names of the files whose content has changed.
 
-    A file with the same size but a new time (e.g. after copying) is read only once: its checksum is
-    stored in the user's cache folder.
+    A file with the same size but a new modification time (e.g. after copying) is compared by
+    checksum. The checksum is stored in the user's cache folder, so the file is read only once.
     """
     differing = [name for name in stamps if recorded.get(name, stamps[name])[:2] != stamps[name]]
     # Version 0.14 recorded non-portable stamps
@@ -194,7 +200,7 @@ def _changed(source: Path, stamps: dict[str, list], recorded: dict[str, list]) -
 def _stamps(source: Path, pattern: str) -> dict[str, list] | None:
     """Returns {path: [size, time]} of the matching files, or None if there are over MAX_FILES.
 
-    For a packed data set, only its record file is included.
+    For a packed data set, only its shards.json is included.
     """
     if (source / RECORD).is_file():
         pattern = re.escape(RECORD)
@@ -224,7 +230,7 @@ def _stamps(source: Path, pattern: str) -> dict[str, list] | None:
 
 
 def _renewal(copy: Path, source: Path, old: Snapshot) -> str:
-    """The recorded command, with paths that are valid in the present working directory."""
+    """Returns the command that updates `copy`, with paths valid in the current directory."""
     folder, action, *words = old["command"]
     tools = sorted(_PROJECT.glob("*/tools/data.py"), key=lambda tool: tool.parts[-3] != folder)
     tool = tools[0].relative_to(_PROJECT) if Path.cwd().resolve() == _PROJECT else tools[0]

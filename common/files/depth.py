@@ -105,10 +105,11 @@ def some_stored(paths: list[Path]) -> list[np.ndarray]:
 
 
 def is_stretched(stored: np.ndarray) -> bool:
-    """Whether depth (H, W) was normalized so that its farthest point is the dtype's maximum (or 1).
+    """Whether depth (H, W) was normalized so that its farthest point is the dtype's maximum.
 
-    Two other kinds of map reach that maximum and do not count: a depth sensor uses it for invalid
-    pixels, but most of its values are small; and outdoors it covers much of the image.
+    For floats, that maximum is 1. Two other kinds of map also reach it, but return False: sensor
+    maps that use it for invalid pixels (most of their values are small), and outdoor maps in which
+    it covers much of the image.
     """
     top = np.iinfo(stored.dtype).max if stored.dtype.kind in "iu" else 1
     stored = stored[np.isfinite(stored)]

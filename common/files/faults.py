@@ -30,7 +30,7 @@ def noting(faults: list[str], name: str = "", remedy: str = "") -> Iterator[None
 
 
 def in_one_line(faults: Sequence[str]) -> str:
-    """The first few faults, for an error message. Any others are printed, one on each line."""
+    """Joins the first five error messages into one line, and prints the rest, one per line."""
     for fault in faults[_LISTED:]:
         print(fault)
     more = f"; and {len(faults) - _LISTED} more, listed above" if len(faults) > _LISTED else ""

@@ -1,7 +1,7 @@
 """Identifies files by their content, reading as little as possible. Does not import torch.
 
-A fingerprint, [size, time, checksum], detects whether a file has changed; a file whose `stamp` is
-unchanged is not read. An image ID detects whether two files are the same image.
+A fingerprint, [size, time, checksum], detects whether a file has changed. The file is read only if
+its size or time differs. An image ID detects whether two files are the same image.
 """
 
 import hashlib
@@ -60,7 +60,7 @@ def content_digest(files: Fingerprints) -> str:
 def is_unchanged(path: Path, recorded: list | None) -> bool:
     """Whether a file matches its `recorded` fingerprint.
 
-    None means that the file was still being written, and matches any existing file.
+    `recorded` is None for a file that was still being written. Any existing file then matches.
     """
     if not path.is_file():
         return False
@@ -86,7 +86,10 @@ def id_range(size: int, name: str | Path = "") -> tuple[int, int]:
 
 
 def image_id(path: str | Path, middle_only: bool = False) -> tuple[int, int]:
-    """(size, checksum of its `id_range`): equal for every copy of an image file."""
+    """Returns an ID that all copies of an image file share: (size, checksum of its `id_range`).
+
+    middle_only: read only the middle of the file, even for uncompressed formats.
+    """
     with open(path, "rb") as file:
         size = os.fstat(file.fileno()).st_size
         start, stop = id_range(size, "" if middle_only else path)

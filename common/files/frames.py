@@ -15,7 +15,7 @@ DOTTED = re.compile(r"(.*?\d)\.(\d+)")  # matches names that start like scene1.1
 
 
 def in_order(names: Iterable[str | Path]) -> list:
-    """Names sorted by the value of the numbers in them: 2 before 10, and time stamps too."""
+    """Sorts names in natural order, by the value of their numbers or timestamps: 2 before 10."""
     names = list(names)
     fractions = not has_dotted_counters(names)
     return sorted(names, key=lambda name: order_of(name, fractions))
@@ -35,8 +35,8 @@ def order_of(name: str | Path, fractions: bool = True) -> tuple[list[str | Decim
 def has_dotted_counters(names: list[str | Path]) -> bool:
     """Whether the digits after a dot are frame counters (scene1.9, scene1.10), not decimals.
 
-    Digits of equal length, or with a leading 0, are taken as fractions of a second. Otherwise they
-    are counters if some end in 0 or if they count up evenly.
+    They count as decimals if they all have the same length, or if any has a leading 0. In the
+    remaining cases, they are counters if some end in 0 or if they count up evenly.
     """
     series: dict[str, list[str]] = {}
     for name in names:

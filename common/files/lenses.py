@@ -29,8 +29,8 @@ def check_lens(
 ) -> str:
     """Raises ValueError if `text` declares a fisheye or panoramic model for the camera `used`.
 
-    Without `used`, raises only if that holds for all `cameras`. Returns a warning if the text just
-    mentions such a model, else "". `sections` is unused.
+    If `used` is None, raises only if all `cameras` have such a model. Returns a warning if the text
+    only mentions such a model, and "" if it does not. The argument `sections` is ignored.
     """
     names = [f"{camera.name} " for camera in ([used] if used else cameras)] or [""]
     mention = _mention_in(text)

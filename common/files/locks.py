@@ -45,7 +45,10 @@ def lock(folder: Path, refusal: str = "") -> IO[str]:
 
 @contextmanager
 def locked(folder: str | Path) -> Iterator[None]:
-    """Locks a data tool's output folder, then removes the lock file and any new empty folders."""
+    """Locks a data tool's output folder for the duration of a `with` block.
+
+    Afterwards, removes the lock file, and the folders created for it if they are empty.
+    """
     Outputs(folder, "").check([])
     path = Path(folder, RECORDS, "lock")
     new_folders = [it for it in Path(folder, RECORDS).parents if not it.exists()]

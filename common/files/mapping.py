@@ -16,7 +16,10 @@ T = TypeVar("T")
 
 
 def mapped_or_read(map_file: Callable[[], T], read_file: Callable[[], T]) -> T:
-    """Returns `map_file()`, falling back to `read_file()`, which raises if the file is damaged."""
+    """Returns `map_file()`, or `read_file()` on Windows and if memory-mapping fails.
+
+    For a damaged file, the error from `read_file()` is raised.
+    """
     if system.IS_WINDOWS:  # Windows cannot replace or delete a mapped file
         return read_file()
     try:

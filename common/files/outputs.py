@@ -1,9 +1,10 @@
 """Decides which files a command may overwrite, and replaces them safely.
 
 In an output folder, a command may replace only files that it wrote itself and that are unchanged
-since. FOLDER/.written holds one record per item (the results for one input), so several processes
-can share a folder. New files are staged there too, and replace the item's earlier files once all
-are complete; only a first conversion is written in place. An interrupted conversion resumes.
+since. An "item" is the set of result files for one input. Each item has its own "record", a JSON
+file in FOLDER/.written that lists these files, so several processes can share a folder. New files
+are first written to FOLDER/.written, and replace the item's earlier files once all are complete.
+Only a data set's first conversion is written in place. An interrupted conversion resumes.
 A single output file, once complete, may replace any file except an input or a checkpoint.
 
 When a command runs again, the earlier results of an input
@@ -55,7 +56,7 @@ _CHECKPOINT = re.compile(r"(\d{8}(_[a-z]+)?|latest|start|best(_[a-z]+)?)\.pt")
 
 
 class InTheWay(FileExistsError, ValueError):
-    """Raised if a command would overwrite a file that it does not own."""
+    """Raised if a command would overwrite a file that it must keep, such as an input."""
 
 
 class OtherSource(InTheWay):
@@ -85,10 +86,11 @@ class Item(NamedTuple):
 
 
 class Outputs:
-    """The output folder of a command. `check` all items first, then write each in `staging`.
+    """Manages a command's output folder. `check` all items first, then write each in `staging`.
 
+    An item (`Item`) is the set of result files for one input.
     inputs: the command's input files and folders, which are never overwritten.
-    overwrite: also replace files that the command does not own.
+    overwrite: also replace files that the command did not write, or that have changed since.
     option: completes "choose another ..." in error messages.
     say: prints messages, such as the list of removed files.
     """
@@ -132,10 +134,11 @@ class Outputs:
         remedy: str,
         removable: Iterable[Item] = (),
     ) -> None:
-        """Raises OSError if `least` bytes do not fit on the disk, and warns if `likely` do not.
+        """Checks the free disk space for writing `items`.
 
-        least, likely: the minimum and the expected total size of `items`. The check allows for
-        each item's earlier files staying until its new files are complete.
+        Each item's earlier files are assumed to stay until its new files are complete.
+        least: the minimum total size of `items`, in bytes. Raises OSError if it does not fit.
+        likely: their expected total size. Prints a warning if it does not fit.
         removable: other items, whose earlier files the command deletes if it needs the space.
         """
         free = shutil.disk_usage(_nearest(self.folder)).free
@@ -153,17 +156,23 @@ class Outputs:
         return sum((self.folder / name).stat().st_size for name in self.files_of(item))
 
     def forget_job(self, item: Item) -> None:
-        """Resets the `progress` of `item` to "". Its files stay until it is written again."""
+        """Marks `item` as not started, so that rerunning the command writes it again.
+
+        Its files stay until then.
+        """
         record = self._read(item)
         if record.get("job"):
             write_whole(self._record_of(item), [json.dumps(record | {"job": ""}).encode()])
 
     def recorded_source(self, item: Item) -> list[str] | None:
-        """Returns the `source_paths` recorded for `item`, or None."""
+        """Returns [absolute, relative] path of the input that `item` was made from, or None."""
         return self._read(item).get("source")
 
     def current_files(self, item: Item) -> dict[str, list[str]]:
-        """Returns {origin digest: files} of a finished item, except digests with a changed file."""
+        """Returns the files of a finished `item`, grouped as {hash of their inputs: files}.
+
+        A group is left out if any of its files has changed since it was written.
+        """
         record = self._read(item)
         files: dict[str, list[str]] = {}
         for name, origin in record.get("origins", {}).items() if record.get("done") else ():
@@ -182,9 +191,10 @@ class Outputs:
         self._noted |= self._fingerprints([name])
 
     def progress(self, item: Item) -> str:
-        """Returns "done" or "begun" if the same `Item.job` has finished or started `item`.
+        """Returns the state of the files of `item`: "done", "begun" or "".
 
-        Returns "" otherwise, or if the finished files have changed since.
+        Only work with the same `item.job`, a hash of the inputs and options, counts. Finished files
+        that have changed since also give "".
         """
         record = self._read(item)
         if not item.job or record.get("job") not in (item.job, *self.former_jobs):
@@ -205,10 +215,11 @@ class Outputs:
 
     @contextmanager
     def converting(self, item: Item, faults: Sequence[str] = ()) -> Iterator[Path]:
-        """Like `staging`, for converting a data set.
+        """Yields the folder to write a converted data set into.
 
-        If `item` has no finished earlier result, yields the output folder itself, so that completed
-        files survive an interruption or a full disk.
+        If `item` has a finished earlier result, this is a temporary folder, as in `staging`. If
+        not, it is the output folder itself, so that completed files survive an interruption or a
+        full disk.
         """
         with self.resuming(item, faults) as journal:
             yield journal.folder
@@ -217,9 +228,10 @@ class Outputs:
     def resuming(
         self, item: Item, faults: Sequence[str] = (), wanted: Container[str] | None = None
     ) -> Iterator[Journal]:
-        """Like `converting`, but resumable: yields a journal, whose `folder` the block writes to.
+        """Starts or resumes converting a data set. Yields a `Journal`, the log of finished samples.
 
-        Samples added to the journal survive an interruption, and are reused by the same `Item.job`.
+        Write the files to `journal.folder`, and `add` each finished sample. These samples survive
+        an interruption, and are reused by a rerun with the same inputs and options (`item.job`).
         wanted: the samples to convert, if they can differ between attempts.
         """
         earlier = self._replaced(item)
@@ -258,12 +270,14 @@ class Outputs:
     def staging(
         self, item: Item, faults: Sequence[str] = (), journal: Journal | None = None
     ) -> Iterator[Path]:
-        """Yields an empty folder to write the item into. If the block succeeds, its files move to
-        the output folder and stale ones are removed. Otherwise the earlier files stay as they are.
+        """Yields an empty temporary folder for the result files of `item`.
 
-        faults: a list to which the block appends what it skips, such as unreadable frames. Raises
+        If the `with` block succeeds, the files move to the output folder, and outdated earlier
+        files are removed. If it fails, the earlier files stay as they are.
+
+        faults: a list to which the caller appends what it skips, such as unreadable frames. Raises
         ValueError if there are more faults than last time and earlier files would be lost.
-        journal: passed by `resuming`. The files that it lists stay staged after an interruption.
+        journal: the log of finished samples, from `resuming`. Their files survive an interruption.
         """
         earlier = self._replaced(item)
         stage = self._record_of(item).with_suffix(".new")
@@ -342,10 +356,11 @@ class Outputs:
 
     @contextmanager
     def writing(self, item: Item, keep: bool = False) -> Iterator[None]:
-        """Lets the block write `item` in place. Use it only if no finished result is at risk.
+        """Context for writing the files of `item` directly into the output folder.
 
-        Removes the item's earlier files first, and records the files that the block writes.
-        keep: remove nothing, because the block continues or replaces the files itself.
+        Use it only if no finished result is at risk. It removes the item's earlier files first, and
+        afterwards records which files were written.
+        keep: remove nothing, because the caller continues or replaces the files itself.
         """
         earlier = self._replaced(item)
         names = [*item.files, *earlier]
@@ -376,7 +391,7 @@ class Outputs:
             raise DiskFull(f"{self.folder} cannot be written ({error}): {remedy}") from None
 
     def remove(self, item: Item) -> None:
-        """Remove the stale files of an item that will get no new ones."""
+        """Deletes the outdated earlier files of `item`, without writing new ones."""
         names = [name for name in self.files_of(item) if not self._is_input(name, is_own=True)]
         stale = self._stale(item, names)
         self._remove_stale(stale)
@@ -384,7 +399,10 @@ class Outputs:
             self._record_of(item).unlink(missing_ok=True)
 
     def release(self, item: Item) -> None:
-        """Drop the record of an item that is never written again."""
+        """Stops tracking the files of `item`: deletes their list in .written/, but not the files.
+
+        Call it only if `item` will not be written again.
+        """
         self._record_of(item).unlink()
         with suppress(OSError):  # the folder still has other records
             (self.folder / RECORDS).rmdir()
@@ -445,7 +463,7 @@ class Outputs:
         return bool(holders)
 
     def _inputs_around(self, folder: Path) -> set:
-        """Returns the `_identity` of each input that is `folder` or one of its ancestors."""
+        """Returns the file IDs of the inputs that are `folder` itself or one of its ancestors."""
         if folder not in self._around:
             real = folder.resolve()
             found = self._input_ids.intersection([_identity(real)])
@@ -514,7 +532,10 @@ def add_overwrite(parser: ArgumentParser) -> None:
 
 
 def content_of(path: str | Path, *more: str | Path, middle_only: bool = False) -> str:
-    """Returns a value for `Item.content`: the files' summed `image_id`s, or "" if unreadable."""
+    """Returns an ID of the files' contents, for `Item.content`; "" if a file is unreadable.
+
+    The ID consists of their summed sizes and summed `image_id` checksums.
+    """
     with suppress(OSError):
         ids = [image_id(file, middle_only) for file in (path, *more)]
         sizes, checksums = zip(*ids, strict=True)
@@ -531,13 +552,16 @@ def source_paths(source: str | Path, folder: Path) -> list[str]:
 
 
 def unstaged(text: str | Path) -> str:
-    """A message or path, with the folder of `Outputs.staging` replaced by the output folder."""
+    """Replaces the temporary folder of `Outputs.staging` by the output folder in `text`."""
     return _STAGE.sub(lambda found: "." if found[0].startswith(".") else "", str(text))
 
 
 @contextmanager
 def naming_earlier(result: Path) -> Iterator[None]:
-    """If the block fails without replacing `result`, adds to the error that the results are old."""
+    """Adds a note to errors in the `with` block that the existing results are from an earlier run.
+
+    The note is added only if the file `result` already existed and has not been replaced.
+    """
     before = _identity(result)
     try:
         yield
@@ -552,7 +576,10 @@ def _with_earlier(fault: str, folder: Path) -> str:
 
 
 def _name_earlier(error: BaseException, folder: Path) -> bool:
-    """Appends to `error`, once, that the results in `folder` are old. Returns False on failure."""
+    """Appends to the message of `error` that the results in `folder` are from an earlier run.
+
+    The note is added only once. Returns False if the message cannot be changed.
+    """
     if len(error.args) < 2 and not vars(error).get("names_earlier"):
         _reword(error, _with_earlier(str(error), folder))
         vars(error)["names_earlier"] = True
@@ -607,7 +634,10 @@ def _move_files(source: Path, target: Path) -> None:
 def _is_same_source(
     before: list[str], now: list[str] | None, content_before: str, content_now: str
 ) -> bool:
-    """Whether a source is the recorded one, perhaps moved with the output folder or alone."""
+    """Whether the `source_paths` `before` and `now` refer to the same input.
+
+    The input may have been moved, either alone or together with the output folder.
+    """
     if now is None or before[0] == now[0] or before[1] == now[1]:
         return True
     if content_before and content_now:
@@ -667,7 +697,10 @@ def check_file(
 
 
 def _is_checkpoint(path: Path) -> bool:
-    """Whether `path` is a checkpoint name in a run's folder, or a file with an optimizer state."""
+    """Whether `path` is a training checkpoint.
+
+    It is one if it has a checkpoint's name in a run's folder, or contains an optimizer state.
+    """
     if _CHECKPOINT.fullmatch(path.name) and path.with_name("latest.pt").exists():
         return True
     if not path.is_file() or not zipfile.is_zipfile(path):

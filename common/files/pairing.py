@@ -48,7 +48,10 @@ def by_key(
 def by_time(
     images: Sequence[Path], others: Sequence[Path], limit: float | None
 ) -> list[Path | None]:
-    """For each image the file whose time stamp is nearest, if near enough."""
+    """Returns for each image the file in `others` with the nearest timestamp in its name.
+
+    The entry is None if the two differ by `limit` seconds or more.
+    """
     stamps = [STAMP.search(path.stem) for path in (*images, *others)]
     if not images or not others or not all(stamps):
         return [None] * len(images)

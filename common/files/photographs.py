@@ -69,14 +69,20 @@ def name_of(file: Path) -> str:
 
 
 def kind_of(file: Path) -> str:
-    """Returns the part of a file name that `name_of` drops, such as .jpg, mask.png or .jpg.png."""
+    """Returns the part of a file name that tells an image from its mask or depth map.
+
+    Examples: .jpg, mask.png, .jpg.png.
+    """
     inner = Path(file.stem).suffix.lower()
     words = "".join(KIND.findall(file.stem)).lower()
     return words + (inner if inner in IMAGES else "") + file.suffix.lower()
 
 
 def colours_of(file: Path) -> int:
-    """Counts the distinct colours in an image; masks have few. 0 if the name matches MAP_NAME."""
+    """Counts the distinct colours in an image, to tell photos from masks, which have few.
+
+    Returns 0 if the file name contains a word such as "mask" or "depth" (see MAPS).
+    """
     if MAP_NAME.search(file.stem):
         return 0
     with suppress(OSError, ValueError):
@@ -85,7 +91,10 @@ def colours_of(file: Path) -> int:
 
 
 def result_names(images: list[Path]) -> list[str]:
-    """Returns an output name per image: its stem, or its flattened path if the stem is shared."""
+    """Returns a name for each image's results: the file stem.
+
+    Images that share a stem get their relative path instead, such as left_00_jpg.
+    """
     stems = Counter(image.stem for image in images)
     paths = [re.sub("[/.]", "_", path) for path in relative_paths(images)]
     named = zip(images, paths, strict=True)

@@ -30,7 +30,10 @@ _is_quiet = False
 
 
 def _scalar_in(module: str) -> Callable[..., Any]:
-    """Wraps NumPy's scalar constructor as `module`.scalar: NumPy 1 and 2 use different modules."""
+    """Returns NumPy's scalar constructor under the name `module`.scalar, for unpickling.
+
+    NumPy 1 and 2 pickle scalars with different module names.
+    """
     construct: Any = np.float64(0).__reduce__()[0]
 
     def scalar(*arguments: Any) -> Any:
@@ -54,7 +57,7 @@ def is_safe() -> bool:
 def may_download(repository: str, file: str, revision: str | None = None) -> bool:
     """Whether `file` is safe to download and load.
 
-    Only the main revision counts as published, since another may be anybody's pull request.
+    A PUBLISHED repository is trusted only at its main revision: anybody can open a pull request.
     """
     is_published = repository in PUBLISHED and revision in (None, "main")
     return is_safe() or is_published or file.endswith((".safetensors", ".json"))
@@ -93,7 +96,10 @@ def _warn(path: Path) -> None:
 
 
 def old_format_advice(path: Path, error: Exception) -> str:
-    """Returns advice if `load` rejected a file's legacy format (as PyTorch 2.16 does); else ""."""
+    """Returns how to convert the file if `error` was caused by the old `torch.save` format.
+
+    PyTorch 2.16 rejects that format. Returns "" for any other error.
+    """
     if "zipfile format" not in str(error):
         return ""
     with path.open("rb") as file:

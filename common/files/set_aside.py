@@ -39,7 +39,11 @@ class SetAside:
     def keep_changed(
         self, old: list[str], stale: Iterable[str], stage: Path, sample_of: Callable[[str], str]
     ) -> None:
-        """Backs up all `old` files of each sample that has a stale file or differs in `stage`."""
+        """Backs up the samples that are about to change, each with all of its `old` files.
+
+        A sample changes if one of its files is `stale` (about to be deleted), or differs from the
+        new version in the folder `stage`.
+        """
         replaced = [name for name in old if (stage / name).is_file()]
         _, different, unread = filecmp.cmpfiles(self.root, stage, replaced, shallow=False)
         changed = set(map(sample_of, [*stale, *different, *unread]))

@@ -58,7 +58,7 @@ def read_table(path: str | Path, columns: int, names: Sequence[str] = ()) -> np.
 
 
 def _first_frame(path: str | Path, titles: list[str], rows: Rows, column: int) -> int:
-    """The number of the first frame in a column of frames: 1 in ImageJ's tables, otherwise 0."""
+    """Returns the number at which frames start in `column`: 1 in ImageJ's tables, otherwise 0."""
     title = titles[column]
     seconds = rf"(?i)\b{title}\s*[\[(]\s*(m?s|sec|seconds|min)\s*[\])]"
     if re.search(seconds, storage.read_text(path)):
@@ -99,7 +99,8 @@ def find_column(path: str | Path, titles: list[str], name: str) -> int:
 def read_cells(path: str | Path, names: Sequence[str] = ()) -> tuple[list[str], Rows]:
     """Returns (headers, rows) of a table. The headers are lowercase without units, or [] if absent.
 
-    names: patterns. A comment line counts as the header only if it contains a match for one.
+    names: patterns of the expected headers. A # comment line above the table is taken as the header
+    only if it matches one of them.
     """
     text = storage.read_text(path)
     rows = split(text, ";\t ,")

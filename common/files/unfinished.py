@@ -1,7 +1,7 @@
 """Tracks the progress of `convert`, so that it can resume and readers can warn of incomplete data.
 
-The journal and the list of unfinished sources are in FOLDER/.written. Both are written during the
-conversion, so they survive even SIGKILL.
+The log of finished samples (`Journal`) and the list of unfinished sources are in FOLDER/.written.
+Both are written during the conversion, so they survive even SIGKILL.
 """
 
 import json
@@ -33,8 +33,9 @@ def append_lines(path: Path, values: Iterable[Any]) -> None:
 
 
 class Journal:
-    """Records the finished samples of the item that is being written into `folder`.
+    """A log, at `path`, of the samples that a conversion has finished writing into `folder`.
 
+    job: identifies the conversion's inputs and options.
     A sample from an earlier attempt is reused if that attempt had the same `job`, the sample is
     still `wanted`, and its files exist with the recorded sizes.
     """
@@ -60,7 +61,10 @@ class Journal:
             append_lines(path, kept)
 
     def add(self, sample: str, files: Iterable[Path], result: Any = None) -> None:
-        """Call when a sample's files are complete. result: anything that JSON can store."""
+        """Logs `sample` as finished. Call it once the sample's `files` are complete.
+
+        result: any JSON value. A resumed conversion gets it back in `finished`.
+        """
         sizes = {file.relative_to(self.folder).as_posix(): _size(file) for file in files}
         append_lines(self.path, [[self._job, sample, sizes, result]])
 
@@ -71,8 +75,9 @@ def _size(path: Path) -> int | None:
 
 @contextmanager
 def marked_unfinished(folder: Path, names: Iterable[str], gone: Iterable[str]) -> Iterator[None]:
-    """Marks a data set as unfinished until the block has converted or rejected the sources `names`.
+    """Marks the data set in `folder` as unfinished while the `with` block converts sources.
 
+    names: those sources. They are unmarked once they have been converted or rejected.
     gone: sources that no longer exist. They are unmarked too, as no conversion could finish them.
     """
     path = folder / _PENDING

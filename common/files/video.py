@@ -51,12 +51,12 @@ class Frame(NamedTuple):
 
 
 def read_video(path: str | Path) -> Iterator[np.ndarray]:
-    """The frames of a video, (H, W, 3) uint8 RGB. Pixels that are not square are not stretched.
+    """Yields the frames of a video, (H, W, 3) uint8 RGB. Non-square pixels are not stretched.
 
     Frames are rotated and mirrored as in a player, HDR is tone-mapped, and interlaced frames keep
-    both fields. Undecodable frames are skipped, with a warning. `path` may also be a pipe or,
-    unless a file has that name, a pattern such as `frames/%06d.png` or a URL, whose server has 30
-    seconds to answer.
+    both fields. Undecodable frames are skipped, with a warning. `path` may also be a pipe, a
+    pattern such as `frames/%06d.png`, or a URL; an existing file of that name takes precedence.
+    A server has 30 seconds to answer.
 
     The infer.py scripts read files in the same way, and pi3's script also reads URLs. They measure
     time from the first frame. If the pixels are not square (DV, HDV, AVCHD), moge and pi3 stretch
@@ -81,8 +81,8 @@ def is_video(path: Path) -> bool:
 class VideoReader:
     """A video file, rotated and mirrored as a player shows it, with HDR mapped to 8-bit BT.709.
 
-    path: if no such file exists, also a URL, or a pattern of numbered images such as `%06d.png`;
-    numbers that are padded with spaces are not supported.
+    path: a video file. If no such file exists, it is read as a URL or as a pattern of numbered
+    images, such as `%06d.png`. Numbers that are padded with spaces are not supported.
     square_pixels: stretch the frames to `display_size` if the file's pixels are not square.
     keep_open: keep the file open for the first `frames` call, for streams that open only once.
 
@@ -194,7 +194,7 @@ class VideoReader:
 
     @contextmanager
     def _decoding(self) -> Iterator[tuple[av.VideoStream, Iterator[av.VideoFrame | None]]]:
-        """Yields the video stream and its `_decode` iterator, positioned at the first frame."""
+        """Yields the video stream and an iterator over its decoded frames, from the first one."""
         if self._opened:
             stack, stream, frames = self._opened
             self._opened = None
@@ -269,7 +269,10 @@ class _Converter:
 
 
 def _colour_map(frame: av.VideoFrame) -> Graph:
-    """Builds a filter graph from HDR or wide gamut to BT.709; PyAV 17's reformatter cannot."""
+    """Builds an FFmpeg filter graph that converts HDR or wide-gamut frames to BT.709.
+
+    PyAV 17's reformatter cannot do this conversion.
+    """
     options = "flags=bicubic:in_chroma_loc=left:out_primaries=bt709"
     if frame.color_trc in _HDR_TRANSFERS:
         options += ":out_transfer=bt709"
@@ -363,7 +366,10 @@ def _indexed_length(container: InputContainer, stream: av.VideoStream) -> int | 
 
 
 def _orientation(frame: av.VideoFrame) -> tuple[bool, list[int]]:
-    """Whether the display matrix transposes a frame, and the axes that it then flips."""
+    """Returns how to orient `frame` for display: (whether to transpose, axes to flip afterwards).
+
+    Both come from the frame's display matrix.
+    """
     matrix = frame.side_data.get("DISPLAYMATRIX")
     if matrix is None:
         return False, []
@@ -403,7 +409,7 @@ def is_cut_short(path: str | Path) -> bool:
 
 
 class Mp4Writer:
-    """H.264 in yuv420p with the index at the front. Use it in a `with` block.
+    """Writes an MP4 video: H.264 in yuv420p, with the index at the front. Use it with `with`.
 
     size: (height, width) of the images. An odd side is padded by repeating its last pixel, and
     images with a side above 16,384 pixels are scaled down. If the file cannot be written

@@ -1,4 +1,4 @@
-"""Lets a user's explicit value win over a switch that would adapt that option to the data."""
+"""Lets a value that the user sets win over an automatic setting, such as `data.match_aspect`."""
 
 from collections.abc import Sequence
 from fnmatch import fnmatchcase
@@ -9,11 +9,13 @@ from ..files.disk import tell_once
 
 
 def yield_to(cfg: Config, switch: str, *keys: str, shipped: Sequence[object] = ()) -> None:
-    """Turns off `switch` if a later config file or the command line sets one of `keys`.
+    """Turns off the option `switch` if a later config file or the command line sets one of `keys`.
 
-    This only applies if a config file has set `switch`. Setting a subkey counts too, and * in a key
-    matches a list index. Warns if the file that sets `switch` also sets one of `keys`, unless to
-    its default or to one of the `shipped` values of own.yaml.
+    Does nothing unless `switch` comes from a config file. Warns if that same file also gives one of
+    `keys` a custom value, because `switch` overrides it.
+
+    keys: the options that `switch` adapts to the data. Subkeys count, and * matches a list index.
+    shipped: the values in the unedited own.yaml. Like the defaults, they cause no warning.
     """
     option = cfg.last_given(switch)
     if option is None or option.typed:

@@ -1,9 +1,10 @@
 """Selects the preset of a config file that applies to a run: section `small`, `base`, or none.
 
-A new run gets the preset of the included model that its initial weights were derived from. A
-resumed run keeps the preset that it started with. If an upgrade has since changed options in the
-trainer's own.yaml, the run reads those options from its checkpoint; configs/earlier.yaml lists
-them. The user's edits to other options apply as usual.
+A new run gets the preset of the included model (small or base) that its initial weights descend
+from. A resumed run keeps the preset that it started with.
+
+An upgrade may change options in the trainer's own.yaml; configs/earlier.yaml lists them. A resumed
+run takes those options from its checkpoint. The user's edits to other options apply as usual.
 """
 
 from collections.abc import Callable, Mapping
@@ -20,7 +21,7 @@ _Read = Callable[[Path], _Options]
 
 
 class Resumed(NamedTuple):
-    """The run that a command resumes."""
+    """The weights and options of the run that is being resumed."""
 
     weights: Path
     options: dict[str, Any]  # nested, as in a config file
@@ -121,7 +122,7 @@ def _record_of(weights: Path) -> dict[str, Any]:
 
 
 def _nested(leaves: _Options) -> dict[str, Any]:
-    """The inverse of `config.flatten(..., lists=True)`."""
+    """Turns {dotted key: value} into nested dicts and lists; the inverse of `config.flatten`."""
     tree: dict[str, Any] = {}
     for name in dict.fromkeys(key.partition(".")[0] for key in leaves):
         prefix = f"{name}."
@@ -145,5 +146,8 @@ def _merged(tree: _Options, over: _Options) -> dict[str, Any]:
 
 
 def choose(options: _Options, read: _Read, ancestor_of: Callable[[str], str] | None) -> str:
-    """One of NAMES, or "none". options: the top-level ones of a command, without any section."""
+    """Returns the name of the preset to use: one of NAMES, or "none".
+
+    options: the command's top-level options, before any preset is applied.
+    """
     return section_of(options, resumed_run(options, read), ancestor_of)

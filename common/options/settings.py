@@ -12,12 +12,15 @@ Settings = Mapping[str, Any]  # keyed by the scripts' option names
 
 
 def choose(defaults: Settings, stored: Settings, given: Settings) -> dict[str, Any]:
-    """For each key of `defaults`, picks `given` (unless None), else `stored`, else the default."""
+    """Returns the value to use for each key of `defaults`.
+
+    The priority is: `given` (command line; None means unset), `stored` (weights), `defaults`.
+    """
     return {key: _find(key, defaults, stored, given)[0] for key in defaults}
 
 
 def describe(defaults: Settings, stored: Settings, given: Settings) -> str:
-    """Returns one line that lists the values from `choose` and the source of each."""
+    """Returns a log line with each setting's value and its source: option, weights or default."""
     by_origin: dict[str, list[str]] = {}
     for key in defaults:
         value, origin = _find(key, defaults, stored, given)
@@ -27,7 +30,10 @@ def describe(defaults: Settings, stored: Settings, given: Settings) -> str:
 
 
 def fill_in(args: Namespace, defaults: Settings, stored: Settings) -> str:
-    """Updates `args` with the values from `choose`. Returns the line from `describe`."""
+    """Fills the settings that are None in `args` from `stored` (the weights), else from `defaults`.
+
+    Returns a log line with each setting's value and source.
+    """
     line = describe(defaults, stored, vars(args))
     vars(args).update(choose(defaults, stored, vars(args)))
     return line

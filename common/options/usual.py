@@ -1,4 +1,4 @@
-"""Warnings for ignored options of the official trainers, of which only one value is supported."""
+"""Warns if an option of the official trainers is set to a value that is not supported here."""
 
 from collections.abc import Iterator, Mapping
 from typing import Any

@@ -95,7 +95,7 @@ def has_run(workspace: Path) -> bool:
 
 
 def move_foreign(workspace: Path, is_first: bool, say: Callable[[str], None]) -> None:
-    """Moves files of the user that a run would overwrite to a backup folder.
+    """Moves the user's files to a backup folder if a run would overwrite them.
 
     Before the first run (`is_first`), this moves every file with a name that a run uses. Later, it
     only moves files whose content cannot have been written by a run.

@@ -1,9 +1,10 @@
 """Decides whether a command starts a new run, resumes one, extends one, or is rejected.
 
-`reasons_to_start_over` determines where the command starts, and `decide` what it may do from there.
-Both use `_compare` to find what has changed, and neither opens a file. `then` is always the stored
-run's record, and `now` the requested one. docs/training.md has a table of the outcomes, except for
-the following changes:
+A command is one invocation of train.py. A record is a run's metadata (`Record`): `then` is always
+that of the stored run, and `now` that of the requested one. `reasons_to_start_over` determines
+where the command starts, and `decide` what it may do from there. Both use `_compare` to find what
+has changed, and neither opens a file. docs/training.md has a table of the outcomes, except for the
+following changes:
 
 - An upgrade has changed own.yaml: the run keeps the values in its checkpoint. Only the command line
   overrides them.
@@ -45,7 +46,7 @@ class Change(NamedTuple):
 
 @dataclass(frozen=True)
 class Start:
-    """Where a command would start and end."""
+    """The checkpoint and step at which training would start, and the step at which it would end."""
 
     workspace: str
     source: Source
@@ -189,7 +190,10 @@ def _differences(then: Record, now: Record) -> list[Change]:
 
 
 def _as_names(value: Any) -> Any:
-    """Converts a value, or a list's items, to str. Up to 0.12, names like 2024 were numbers."""
+    """Converts a value, or a list's items, to str.
+
+    Versions up to 0.12 stored names such as 2024 as numbers.
+    """
     return [str(item) for item in value] if isinstance(value, list) else str(value)
 
 
@@ -200,7 +204,10 @@ def _is_new_option(change: Change, then: Record, command: Command) -> bool:
 
 
 def _with_one_length(differences: list[Change], then: Record, now: Record) -> list[Change]:
-    """Compares the run lengths in steps, if one record uses `epochs` and the other `steps`."""
+    """Returns `differences` with the run lengths compared in steps.
+
+    This only changes the list if one run gives its length as `epochs` and the other as `steps`.
+    """
     if bool(then.options.get("steps")) == bool(now.options.get("steps")):
         return differences
     steps_per_epoch = then.steps_per_epoch or now.steps_per_epoch
@@ -220,10 +227,10 @@ def _length(options: dict[str, Any], steps_per_epoch: int | None) -> int:
 
 
 def _is_by_user(key: str, then: Record, now: Record, command: Command) -> bool:
-    """Whether a difference in the option `key` was made by the user.
+    """Whether the user, rather than a changed default, caused the difference in the option `key`.
 
-    If the records have different top-level options, the code has changed, and so may its defaults.
-    A difference then only counts if `command` or an earlier command of the run has set the option.
+    If `then` and `now` have different top-level options, the code has changed, and its defaults may
+    have too. The difference then only counts if this or an earlier command of the run set `key`.
     """
     old_names, names = _sections(then), _sections(now)
     if old_names == names:
@@ -241,7 +248,11 @@ def _sections(record: Record) -> set[str]:
 def _changed_weights(
     then: Record, now: Record, command: Command
 ) -> tuple[list[Change], list[Change], list[Change]]:
-    """Returns the fields `other`, `doubtful` and `unused` of a `_Comparison`."""
+    """Compares the initial weights of the stored and the requested run.
+
+    Returns three lists of changes: (certainly different, possibly different, now omitted or
+    overwritten). These are `other`, `doubtful` and `unused` of a `_Comparison`.
+    """
     other, doubtful, unused = [], [], []
     for key, (after, digest) in now.weights.items():
         if key not in then.weights or not _is_by_user(key, then, now, command):

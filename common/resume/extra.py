@@ -23,7 +23,7 @@ _Warn = Callable[[str], None]
 
 
 def check(extra: Mapping[str, Any]) -> None:
-    """Raises ValueError, naming the entry, if an entry cannot be saved and loaded again."""
+    """Raises ValueError if an object in `extra` cannot be saved and loaded again."""
     for name, part in extra.items():
         _state_of(name, part)
 
@@ -123,7 +123,7 @@ def follow_scheduler(
 
 
 def _state_of(name: str, part: Any) -> dict[Any, Any]:
-    """An entry's state on the CPU, as it will be read from a checkpoint."""
+    """Returns the state dict of `part` on the CPU, after a test round trip through `torch.save`."""
     entry = f"state.extra[{name!r}]"
     if not (hasattr(part, "state_dict") and hasattr(part, "load_state_dict")):
         fault = f"{entry} is {a_type(part)}, without state_dict and load_state_dict"

@@ -56,7 +56,10 @@ def from_8b84466(saved: dict) -> dict:
 
 
 def group_in_8b84466(name: str, parameter: Tensor, network: dict[str, nn.Parameter]) -> Any:
-    """Returns the sort key that commit 8b84466 used to split a config entry into several groups."""
+    """Returns a parameter's sort key for the optimizer groups of commit 8b84466.
+
+    That commit split one group of the config into several, one per value of this key.
+    """
     if any(other.startswith("class_embedding.") for other in network):
         return name.startswith("class_embedding.")
     if any(other.startswith("encoder.") for other in network):

@@ -15,7 +15,10 @@ _REMEDY = "put it into state.extra before run.restore"
 
 
 class Oversights:
-    """Prints each warning once. Reads no tensor values, so it never synchronizes with the GPU."""
+    """Warns, once each, about state that an edited training loop does not save, resume or train.
+
+    It reads no tensor values, so it never synchronizes with the GPU.
+    """
 
     def __init__(self, say: Callable[[str], None]) -> None:
         self.restored: set[str] | None = None  # the names in `extra` when the run was restored

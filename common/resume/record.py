@@ -20,7 +20,7 @@ LENGTH = ("steps", "epochs")
 
 @dataclass(frozen=True)
 class OptionKinds:
-    """Classifies the options that are specific to one train.py."""
+    """Lists which options of one train.py select initial weights or do not affect training."""
 
     free: Sequence[str] = ()  # options besides FREE that do not change the trained weights
     weights: Sequence[str] = ()  # options besides `init` that select a new run's initial weights
@@ -39,7 +39,7 @@ class Command:
 
 @dataclass
 class Record:
-    """A run's metadata at one checkpoint. None means unknown: an older version started the run."""
+    """A run's metadata at one checkpoint. A field is None if an older version did not store it."""
 
     # The run's identity and starting point
     name: str = ""  # a digest of its first command and weights
@@ -79,7 +79,10 @@ class Record:
 
 
 def training_options(cfg: dict, free: Sequence[str] = ()) -> dict[str, Any]:
-    """{dotted key: plain value} of the options that change the trained weights."""
+    """Returns {dotted key: value} for the options that affect the trained weights.
+
+    free: patterns of other options to leave out, besides FREE.
+    """
     options = config.flatten(json.loads(json.dumps(cfg)), lists=True)
     return {key: value for key, value in options.items() if not matches(key, [*FREE, *free])}
 
@@ -102,7 +105,7 @@ def _is_typed(cfg: config.Config, key: str) -> bool:
 
 
 def record_in_folder(workspace: Path, step: int, training: dict) -> Record:
-    """Reconstructs the record of a checkpoint that has none, from the files in `workspace`.
+    """Rebuilds the run metadata for an old checkpoint that lacks it, from the files in `workspace`.
 
     training: the optimizer part of the checkpoint.
     """

@@ -13,9 +13,10 @@ _KEYS = ("keep_last", "keep_every")
 
 
 def of_run(cfg: config.Config, then: Record | None) -> dict[str, list]:
-    """Returns the value of `Record.retention`. Call this after `inherit`.
+    """Returns `keep_last` and `keep_every`, to store in `Record.retention`. Call after `inherit`.
 
-    then: the record of the resumed run, or None for a new run.
+    Each key maps to [the value in use, then the config files' value if there is one].
+    then: the metadata of the resumed run, or None for a new run.
     """
     retention = {}
     for key in _KEYS:
@@ -29,7 +30,7 @@ def of_run(cfg: config.Config, then: Record | None) -> dict[str, list]:
 
 
 def inherit(cfg: config.Config, then: Record, say: Callable[[str], None]) -> None:
-    """Gives `cfg` the run's `keep_last` and `keep_every`, unless the user has changed them."""
+    """Keeps the resumed run's `keep_last` and `keep_every`, unless the user has changed them."""
     path = Path(cfg.workspace, "config.yaml")
     stored = {key: values[0] for key, values in then.retention.items()}
     with suppress(ValueError):  # config.yaml is missing if only the checkpoints were moved here
@@ -75,7 +76,10 @@ def _is_changed(
 
 
 def _had_only_these_files(cfg: config.Config, key: str) -> bool:
-    """Whether log.txt shows that no command set `key` or used a config file that `cfg` lacks."""
+    """Whether log.txt shows that the run's earlier commands used only config files of `cfg`.
+
+    Also returns False if one of those commands mentions `key`.
+    """
     try:
         log = Path(cfg.workspace, "log.txt").read_text(encoding="utf-8", errors="replace")
     except OSError:

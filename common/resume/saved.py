@@ -9,7 +9,7 @@ from .record import Record, record_in_folder
 
 
 class Saved(dict):
-    """A checkpoint, or weights alone. Access it through its properties.
+    """A loaded checkpoint, or weights without training state. Access it through its properties.
 
     It is also a dict, for copies of earlier versions of train.py. The keys are "step", "folder",
     "" (weights and config), "optimizer" and "ema".
@@ -50,7 +50,7 @@ class Saved(dict):
 
     @property
     def about(self) -> dict:
-        """The metadata in the weight file, as `read_weights` returns it."""
+        """Everything in the weight file except the tensors, such as "config" and "inference"."""
         return {key: value for key, value in self[""].items() if key != "model"}
 
     @property
@@ -70,7 +70,7 @@ class Saved(dict):
 
     @cached_property
     def record(self) -> Record:
-        """The run's `Record`. For old checkpoints, it is reconstructed from the run's folder."""
+        """The run's metadata. For old checkpoints, it is reconstructed from the run's folder."""
         stored = self.training.get("record", {})
         if stored.get("options"):
             return Record(**stored)

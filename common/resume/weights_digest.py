@@ -17,7 +17,7 @@ from .decision import BY_NAME
 def with_digests(
     options: dict[str, Any], locate: Callable[[str], str | Path], checkpoints: Path
 ) -> dict[str, list]:
-    """Returns {option: [value, digest]}, as stored in `Record.weights`.
+    """Hashes the weights that each of `options` names. Returns {option: [value, digest]}.
 
     All ranks must call this, and all get rank 0's result.
     """
@@ -37,8 +37,8 @@ def with_digests(
 def weights_digest(name: str | Path, checkpoints: Path) -> str:
     """Returns a digest of the weights `name`, or "" if their file is missing. Downloads nothing.
 
-    The digest is just the name (see BY_NAME) for a keyword such as `random`, for Hugging Face
-    weights that are not cached, and for files in `checkpoints`, which the run itself will replace.
+    In three cases the digest is just the name, prefixed with BY_NAME: a keyword such as `random`,
+    uncached Hugging Face weights, and a file in `checkpoints`, which the run itself will replace.
     """
     files = _files_of(name)
     is_word = not Path(name).suffix and len(Path(name).parts) == 1

@@ -29,7 +29,7 @@ _ticking = threading.Lock()
 
 
 def is_terminal() -> bool:
-    """Whether bars go to a terminal. A program's own `sys.stderr` may lack `isatty`."""
+    """Whether stderr is a terminal. A replaced `sys.stderr` may lack `isatty`."""
     return hasattr(sys.stderr, "isatty") and sys.stderr.isatty()
 
 
@@ -96,7 +96,7 @@ class _Bar(tqdm):
 
 
 class _Lines(io.TextIOBase):
-    """Prints each state of a bar as a line of its own."""
+    """A stream for tqdm that prints each update of a bar on a new line."""
 
     def write(self, text: str) -> int:
         if text.strip():
@@ -137,7 +137,7 @@ def _redraw(bars: list[_Bar]) -> None:
 
 
 def _break_silence(bars: list[_Bar]) -> None:
-    """Print the state of the open bars, the outermost first, if a line is overdue."""
+    """Prints the open bars on one line, outermost first, if no progress was shown for 30 s."""
     now = monotonic()
     if not bars and _state["step"] != watch.mark["step"]:  # training logs its own progress
         _state.update(line=now, step=watch.mark["step"])

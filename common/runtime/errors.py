@@ -82,7 +82,7 @@ def message_for(error: Exception) -> str | None:
 
 
 def reason_of(error: Exception) -> str:
-    """Like `message_for`, but describes a bug by its location, type and text instead of None."""
+    """Returns a message for any `error`. For a bug, that is "FILE:LINE: type: text"."""
     return message_for(error) or f"{_place_of(error)}: {type(error).__name__}: {error}"
 
 
@@ -111,7 +111,7 @@ def origin_of(error: BaseException) -> BaseException:
 
 
 def forget_tracebacks() -> None:
-    """Resets the record of printed tracebacks. Call it at the start of a command, before forks."""
+    """Forgets which tracebacks were printed. Call this when a script starts, before it forks."""
     _shown[:] = [mmap.mmap(-1, 2**16)]
 
 

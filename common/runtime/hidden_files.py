@@ -30,9 +30,9 @@ def warn_of_hidden_files(root: Path) -> None:
 
 
 def _left_behind(folder: Path) -> Iterator[Path]:
-    """Yields the files and packages that remain at an old path which compat/ now redirects.
+    """Yields leftover files and packages in `folder`, at the old paths of modules that have moved.
 
-    Subfolders have their own compat/.
+    The old paths are listed by compat/, in `folder` and in each of its subfolders.
     """
     for compat in [folder / "compat", *sorted(folder.glob("*/compat"))]:
         for forwarder in sorted(compat.rglob("[!_]*.py")):

@@ -8,10 +8,11 @@ _PARENT = __name__.removesuffix("common.runtime.patches")  # such as "trainers3d
 
 
 def forward_patches(name: str, *successors: ModuleType) -> None:
-    """Forwards attribute assignments on the module `name` to `successors` with the same attribute.
+    """Makes a monkey patch of the module `name` also apply to `successors`, where its code moved.
 
-    A moved function looks up its globals in its new module. Without this, a program that replaces
-    `eval.load_model` would silently stop affecting `eval.open_model`.
+    Only attributes that both modules have are forwarded. A moved function looks up its globals in
+    its new module. Without this, a program that replaces `eval.load_model` would silently stop
+    affecting `eval.open_model`.
     """
     module = sys.modules.get(name)
     if module is None:  # a script that was loaded by path, and is not in sys.modules

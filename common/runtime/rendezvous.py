@@ -34,7 +34,10 @@ def each_has_a_gpu(
 
 
 def interface_to(host: str) -> str | None:
-    """Returns the network interface that routes to `host`; for localhost, the default route's."""
+    """Returns the network interface that routes to `host`, or None.
+
+    For localhost, returns the interface of the default route.
+    """
     routes = []
     with suppress(OSError):
         address = socket.inet_aton(socket.gethostbyname(host))

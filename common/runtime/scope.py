@@ -32,7 +32,7 @@ _current: ContextVar[Command | None] = ContextVar("command", default=None)
 
 
 def current() -> Command | None:
-    """The innermost command that this thread is running."""
+    """Returns the command (a script's main()) that this thread runs; the innermost if nested."""
     return _current.get()
 
 
@@ -44,7 +44,10 @@ def training() -> Command | None:
 
 @contextmanager
 def running(command: Command) -> Iterator[None]:
-    """Runs the block as `command`. On any exit, the `on_exit` callbacks run in reverse order."""
+    """Makes `command` the current one within the `with` block.
+
+    However the block ends, the `on_exit` callbacks then run in reverse order.
+    """
     with command.undo:
         command.undo.callback(_current.reset, _current.set(command))
         try:

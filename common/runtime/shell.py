@@ -1,4 +1,4 @@
-"""Commands that messages suggest, ready to paste into this system's shell."""
+"""Formats the shell commands that messages suggest, so that they can be pasted as they are."""
 
 from pathlib import PurePath
 

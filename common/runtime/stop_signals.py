@@ -22,10 +22,10 @@ _listening: list[scope.Command] = []
 
 
 def listen(note: Callable[[int, FrameType | None], None], has_steps: Callable[[], bool]) -> None:
-    """Installs `note` as the handler of the stop signals.
+    """Installs `note` as the handler of the signals that stop a run, such as SIGTERM.
 
-    Within a command, the first Ctrl-C also counts as a stop signal if `has_steps()` is true, that
-    is, if there is progress to save. Its KeyboardInterrupt is then deferred until the command ends.
+    Inside a script's main(), the first Ctrl-C also calls `note` if there is progress to save
+    (`has_steps()` is true). The KeyboardInterrupt is then deferred until main() ends.
     """
     for number in system.stop_signals():
         scope.set_handler(number, note)

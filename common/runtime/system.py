@@ -38,8 +38,9 @@ RETRIES = (0.1, 0.2, 0.5, 1, 2, 4)  # seconds to wait before each retry on a fil
 
 
 def open_files() -> set[tuple[str, str]]:
-    """(descriptor, target) of the files, sockets and pipes that this process can read, without
-    PyTorch's shared tensors. Empty unless LISTS_OPEN_FILES.
+    """Returns (descriptor, target) for each file, socket and pipe that is open for reading.
+
+    PyTorch's shared tensors are left out. The set is empty on systems without /proc/self/fd.
     """
     found = set()
     for number in os.listdir("/proc/self/fd") if LISTS_OPEN_FILES else ():
@@ -166,7 +167,7 @@ def free_main_memory() -> float:
 
 
 def address_limit() -> float:
-    """The bytes that `ulimit -v` allows this process."""
+    """Returns this process's virtual memory limit (`ulimit -v`) in bytes; inf if there is none."""
     if resource is None:
         return math.inf
     limit, _ = resource.getrlimit(resource.RLIMIT_AS)

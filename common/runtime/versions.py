@@ -10,7 +10,7 @@ FLOOR = {"torch": ("PyTorch", "2.4"), "numpy": ("NumPy", "1.26"), "cv2": ("OpenC
 
 
 def is_older(version: str, needed: str) -> bool:
-    """Compares only the major and minor version, so that 2.4.0a0+nv24.6 counts as 2.4."""
+    """Whether `version` < `needed`, by major and minor number: 2.4.0a0+nv24.6 counts as 2.4."""
     numbers = lambda text: [int(number) for number in re.findall(r"\d+", text)[:2]]
     return numbers(version) < numbers(needed)
 

@@ -1,4 +1,4 @@
 """Scoring: benchmark protocols and the history of a run's validation metrics.
 
-Among the other subpackages, this one imports files/ and options/.
+The only other subpackages that it imports are files/ and options/.
 """

@@ -93,7 +93,10 @@ class Benchmark:
             self.warn(f"{tried - scored} of {tried} {unit} could not be evaluated")
 
     def result(self, scores: Scores, count: int) -> dict[str, Any]:
-        """Returns the benchmark entry of a result file. count: the number of units scored."""
+        """Returns this run's and the published scores, with the protocol, for the result file.
+
+        count: the number of samples scored, in the benchmark's unit (such as videos).
+        """
         published = self.protocol.get("published", {})
         metrics = dict.fromkeys(name for entry in published.values() for name in entry.scores)
         compared = {}
@@ -129,9 +132,10 @@ def in_words(value: Any) -> str:
 
 
 def write_scores(path: Path, content: dict, rows: list[dict], result: dict | None) -> None:
-    """Calls `write_results`, adding `result` if it is given: as a JSON key, or as CSV columns.
+    """Writes `content` as JSON, or `rows` as CSV if `path` ends in .csv.
 
-    result: the return value of `Benchmark.result`.
+    result: from `Benchmark.result`, if a benchmark was run. The JSON gets all of it; the CSV gets
+    the benchmark's name and the deviations from its protocol.
     """
     if result:
         content = content | {"benchmark": result}

@@ -5,9 +5,9 @@ It is stored in WORKSPACE/progress.json, for resuming and for scripts:
     {"best": step, "verdict": text, "scores": {step: {"own": {measure: score}, "reference": ...}},
      "baseline": {"name": of a training-free method, "own": ..., "reference": ...}, ...}
 
-"own" is the validation set. "reference" is data like that on which the initial weights were
-trained. A "step" between 0 and 1 denotes a blend: it is the interpolation factor from the initial
-weights (0) to the last weights (1). See `Validation.blend`.
+"own" is the validation set. "reference" is data like the initial weights' training data, and
+measures forgetting. A "blend" is an interpolation between the initial weights (0) and the last
+weights (1). Its factor, between 0 and 1, takes the place of the step. See `Validation.blend`.
 """
 
 import hashlib
@@ -86,7 +86,10 @@ class Result:
         return len({self.sources.get(name, name) for name in self.samples})
 
     def followed(self, measures: Sequence[Measure]) -> dict[str, float]:
-        """Returns the means of `measures`, plus `measures[0]` per data set if there are several."""
+        """Returns {metric: mean} for the metrics in `measures`.
+
+        With several data sets, also includes the first metric on each set, as "SET/metric".
+        """
         keys = [it.name for it in measures]
         keys += [f"{name}/{measures[0].name}" for name in self.sets]
         return {key: float(self.means[key]) for key in keys if key in self.means}
@@ -105,7 +108,10 @@ def _means_by_key(items: Iterable[tuple[str, float]]) -> dict[str, float]:
 
 
 def measures_by_set(first: Measure, scores: dict[str, float]) -> list[Measure]:
-    """Returns a copy of `first` for each data set in `scores` (from `Result.followed`)."""
+    """Returns a copy of the metric `first` for each of its per-set keys in `scores`.
+
+    Such keys have the form "SET/metric", as in `Result.followed`.
+    """
     suffix = f"/{first.name}"
     titles = {key: f"{first.title} on {key.removesuffix(suffix)}" for key in scores}
     return [replace(first, name=key, title=titles[key]) for key in scores if key.endswith(suffix)]
@@ -155,8 +161,9 @@ class Progress:
     def load(self, content: str, any_options: bool = False) -> bool:
         """Restores the history from `content`, the text of this run's progress.json.
 
-        Returns False if the stored scores used other validation options; they are then loaded only
-        if `any_options` is set. A damaged file or another run's file is ignored (returns True).
+        Returns False if the stored scores used other validation options. Such scores are loaded
+        only with `any_options`. If the file is damaged or from another run, loads nothing and
+        returns True.
         """
         try:
             stored = json.loads(content)
@@ -190,7 +197,7 @@ class Progress:
         return is_alike
 
     def drop_after(self, step: int) -> None:
-        """After a rollback to `step`, drops the scores of all later steps and of all blends."""
+        """After a rollback to `step`, drops the scores of later steps and of blended weights."""
         if self.steps and self.steps[-1] > step:
             self.scores = {old: self.scores[old] for old in self.steps if old <= step}
             self.gone = [old for old in self.gone if old <= step]
@@ -240,8 +247,8 @@ class Progress:
     def repeats(self, step: float, results: dict[str, Result]) -> bool:
         """Returns whether `results` reproduce the stored scores of `step`, up to GPU rounding.
 
-        The secondary metrics are noisier. They are compared only if there is no label digest to
-        reveal changed labels, as with a user's data set class or a packed set.
+        If the validation files have a digest, which reveals changed labels, compares only the first
+        metric: the others are noisier. Without one (a user's class, a packed set), compares all.
         """
         first = self.measures[0]
         for name, measure in product(SETS, [first] if self.labels else self.measures):
@@ -283,11 +290,17 @@ class Progress:
         return self.scores.get(step, {}).get(name, {}).get(key, math.nan)
 
     def lost(self, step: float, name: str = "reference") -> float:
-        """Returns the first metric's relative regression from step 0 to `step`; NaN if unknown."""
+        """Returns the fraction by which the first metric on the set `name` is worse than at step 0.
+
+        The result is negative if `step` is better, and NaN if a score is unknown.
+        """
         return self.measures[0].loss(self.score(0, name), self.score(step, name))
 
     def forgets(self, step: float) -> bool:
-        """Whether `step` gains on the validation set but loses over `allowed` on the reference."""
+        """Whether `step` improves on the validation set but forgets too much.
+
+        That is, its score on the reference data is worse than at step 0 by more than `allowed`.
+        """
         return self.lost(step, "own") < 0 and self.lost(step) > self.allowed
 
     def find_best(self, with_blends: bool = True) -> float | None:
@@ -383,17 +396,21 @@ def has_no_gain(path: Path) -> bool:
 
 
 def today(row: dict) -> dict:
-    """Returns `row` with the legacy key "kept" (from commit 9c32a4c) renamed to "reference"."""
+    """Returns a row of an old progress.json with its key "kept" renamed to "reference"."""
     return {"reference" if key == "kept" else key: value for key, value in row.items()}
 
 
 def label(step: float) -> str:
-    """Returns the display name of a step or a blend, such as "step 100" or "40% of the way"."""
+    """Returns "step 100" for an integer `step`, or "40% of the way" for a weight blend of 0.4."""
     return f"step {step}" if isinstance(step, int) else f"{step:.0%} of the way"
 
 
 def change_error(before: dict, now: dict, measure: str, sources: dict | None = None) -> float:
-    """Standard error of the mean change in `measure`, over samples in both `before` and `now`."""
+    """Returns the standard error of the mean per-sample change in the metric `measure`.
+
+    before, now: {sample: {metric: score}}. Only samples that are in both count.
+    sources: {sample: its mesh or sequence}. Samples from the same source count as one.
+    """
     score = lambda samples, name: samples[name].get(measure, math.nan)
     changes = {name: score(now, name) - score(before, name) for name in before if name in now}
     finite = [name for name, change in changes.items() if math.isfinite(change)]
@@ -401,9 +418,9 @@ def change_error(before: dict, now: dict, measure: str, sources: dict | None = N
 
 
 def standard_error(values: Iterable[tuple[str, float]]) -> float:
-    """Returns the standard error of the mean of (source, value) pairs.
+    """Returns the standard error of the mean of the values in (source, value) pairs.
 
-    Values from the same source are averaged first and count as one.
+    Values from the same source, such as one sequence, are averaged first and count as one.
     """
     means = list(_means_by_key(values).values())
     return float(np.std(means, ddof=1) / len(means) ** 0.5) if len(means) > 1 else math.nan
@@ -424,7 +441,10 @@ def aligned(rows: list[list[str]]) -> list[str]:
 
 
 def _table(it: Progress) -> list[list[str]]:
-    """Returns the table's rows, header first. Columns: before, best, last and the baseline."""
+    """Returns the rows of the end-of-run score table, header first.
+
+    The columns are the initial, best and last weights, and the baseline.
+    """
     last = it.steps[-1]
     columns: dict[str, float] = {"before": 0} if 0 in it.scores else {}
     if it.best is not None:

@@ -1,9 +1,9 @@
 """The final evaluation of a fine-tuning run. It also decides whether to keep OpenCV's refinement.
 
-Validation scores the network without refinement, and may use cheaper settings than infer.py. If the
-initial weights use refinement, or if those settings differ, the run ends by scoring the initial and
-the best weights on a few held-out samples, both with the settings that infer.py will use for the
-trained model.
+Validation scores the network without refinement, and may use cheaper settings than infer.py. The
+final evaluation therefore scores the initial and the best weights again, on a few held-out samples,
+with the settings that infer.py will use for the trained model. It runs only if the initial weights
+use refinement, or if the validation's settings differ from infer.py's.
 """
 
 import math
@@ -69,7 +69,10 @@ class Comparison:
 
 
 def means_of(results: Sequence[Result], measures: Sequence[Measure]) -> dict[str, Any]:
-    """Converts the results of `Refinement.score` to the `before` or `best` of a `Comparison`."""
+    """Returns {"alone": means, "refined": means}: the metrics without and with refinement.
+
+    results: from `Refinement.score`. If there is only one result, "refined" is left out.
+    """
     return dict(zip(WAYS, [it.followed(measures) for it in results], strict=False))
 
 

@@ -1,4 +1,4 @@
-"""The metric table that ends a run's output and begins that of eval.py, and a run's verdict."""
+"""Formats the metric tables of train.py and eval.py, and the summary at the end of a run."""
 
 import math
 import sys
@@ -50,7 +50,7 @@ class _Row(NamedTuple):
 
     @property
     def change(self) -> str:
-        """The signed change in per cent, or in dB (already a ratio); "" if it is undefined."""
+        """The signed change as text: in per cent, or in dB for a metric in dB; "" if undefined."""
         difference = self.after - self.before
         if not math.isfinite(difference):
             return ""
@@ -74,16 +74,16 @@ class _Row(NamedTuple):
 class Report:
     """The end-of-run report, which compares the scores before and after training.
 
-    Both use the same samples and settings: those of the final evaluation if there is one,
-    otherwise those of the validation.
+    Both scores use the same samples and settings. They come from the final evaluation (see
+    refinement_ablation.py) if there was one, and from the validation if not.
 
     noun: the word for a sample in messages.
-    initial, validated, final: descriptions of the settings of the initial weights, the validation
-        and the trained model.
-    refines: whether the trained model uses refinement, unless the final evaluation turned it off.
-    limit: see `Refinement.limit`.
-    source: the singular and plural word for a source that several samples may share.
-    unscored: descriptions of the settings that affect no score, before and after training.
+    initial, validated, final: texts that describe the inference settings of the initial weights,
+        the validation and the trained model.
+    refines: whether the trained model uses refinement. The final evaluation may turn it off.
+    limit: text that explains why the final evaluation may use fewer samples than the validation.
+    source: the singular and plural word for what samples come from, such as a sequence or a mesh.
+    unscored: texts that describe the settings that affect no score, before and after training.
     """
 
     progress: Progress
@@ -142,7 +142,7 @@ class Report:
         return [self._caption(), *aligned([["", *columns], *cells])]
 
     def _counted(self, noun: str) -> str:
-        """Formats the number of samples, and the number of sources if that is smaller."""
+        """Returns a text such as "9 pairs", or "9 pairs from 2 sequences" if some share one."""
         if self.independent == self.count:
             return plural(self.count, noun)
         return f"{plural(self.count, noun)} from {plural(self.independent, *self.source)}"
@@ -251,7 +251,10 @@ def _cell(measure: Measure, value: float) -> str:
 
 
 def heading(measure: Measure) -> str:
-    """The metric's name, unit and direction. Words replace an arrow that stdout cannot encode."""
+    """Returns the metric's title and unit, with an arrow that points in the better direction.
+
+    Uses words instead if stdout cannot encode the arrow.
+    """
     if "↑".encode(getattr(sys.stdout, "encoding", None) or "utf-8", "ignore"):
         return measure.heading
     return measure.heading.replace(" ↑", ", higher is better").replace(" ↓", ", lower is better")

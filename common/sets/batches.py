@@ -35,8 +35,8 @@ def stack(samples: list[dict]) -> dict:
     """Collates samples into a batch.
 
     Arrays (including uint8) and numbers are stacked into tensors. Tensors and all other values
-    are collected in lists, and the "bad" lists are concatenated. Keys that only some samples have
-    are filled in; see `with_blanks`.
+    are collected in lists. The lists of error messages under "bad" are concatenated. A key that
+    only some samples have is filled with zeros or None in the others, and gets a `has_KEY` flag.
     """
     blanks = _blanks_of(samples)
     samples = [with_blanks(sample, blanks) for sample in samples]
@@ -52,7 +52,10 @@ def stack(samples: list[dict]) -> dict:
 
 
 def with_blanks(sample: dict, blanks: dict) -> dict:
-    """Returns `sample` with missing keys filled from `blanks`, and a `has_KEY` flag per blank."""
+    """Returns `sample` with its missing keys filled from `blanks`, {key: fill value}.
+
+    For each key in `blanks`, adds a flag `has_KEY` that says whether the sample had it.
+    """
     flags = {f"has_{key}": np.bool_(key in sample) for key in blanks}
     added = {key: value for key, value in (flags | blanks).items() if key not in sample}
     return {**sample, **added}
@@ -92,10 +95,10 @@ def _stack_arrays(key: str, values: list) -> torch.Tensor | np.ndarray | list[to
 
 
 def for_the_trainer(array: np.ndarray) -> torch.Tensor | np.ndarray:
-    """Converts an array to a tensor, which in a data worker is moved to shared memory right away.
+    """Converts an array to a tensor. In a data worker, also moves it to shared memory.
 
-    If the worker's queue did that move and /dev/shm were full, the batch would be dropped. If there
-    is no room here, the array itself is returned and is sent through the pipe.
+    If /dev/shm is full, returns the array instead, which is then sent through the pipe. Leaving the
+    move to the worker's queue would drop the batch in that case.
     """
     tensor = torch.from_numpy(array)
     if get_worker_info() is None:

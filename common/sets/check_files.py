@@ -10,10 +10,11 @@ from ..files.outputs import Item, Outputs, check_file
 
 @contextmanager
 def writing(args: Namespace) -> Iterator[None]:
-    """Raises if --out or --exclude would overwrite another file; records what the block writes.
+    """Context manager for writing the --out image and the --exclude list.
 
-    The image is recorded only if it is inside the data set. Elsewhere it may replace any file
-    except a checkpoint.
+    Raises on entry if either would overwrite a file that this command did not write. Afterwards,
+    marks both as its outputs, so that a rerun may replace them. Exception: an image outside the
+    data set is not marked, and may replace any file except a checkpoint.
     """
     image = Path(args.out)
     files = []
@@ -34,9 +35,10 @@ def writing(args: Namespace) -> Iterator[None]:
 
 
 def list_output(path: Path, command: str, root: str, overwrite: bool) -> tuple[Outputs, Item]:
-    """Returns the `Outputs` and `Item` for writing a list of excluded scenes to `path`.
+    """Returns the `Outputs` and `Item` that guard `path`, a list of scenes to exclude.
 
-    Users edit such lists, so an existing one is replaced only if it is a recorded output or empty.
+    Users edit such lists. Without `overwrite`, an existing list is therefore replaced only if it is
+    empty, or unchanged since the command wrote it.
     """
 
     def unrecorded() -> list[str]:

@@ -28,9 +28,10 @@ BROKEN = "broken CO3D annotations, download them again"
 class CO3D(Reader):
     """CO3D sequences, in each of which the camera circles an object.
 
-    Cameras are read from the published lists CATEGORY_{train,test}.jgz or, without those, from
-    CATEGORY/. Sequences with a diverged camera pose are skipped, as in the evaluation protocol.
-    curated: without the published lists, apply their selection rule; see `curated_frames`.
+    Cameras are read from the published lists CATEGORY_{train,test}.jgz. If there are none, they are
+    read from the raw annotations in CATEGORY/. Sequences with a diverged camera pose are skipped,
+    as in the evaluation protocol.
+    curated: select frames from the raw annotations as the published lists do (`curated_frames`).
     """
 
     def __init__(self, root: str | Path, split: str = "train", curated: bool = False):
@@ -124,9 +125,9 @@ def read_jgz(path: Path) -> Any:
 
 
 def co3d_lines(annotations: Path, split: str = "train", curated: bool = False) -> list[str]:
-    """Returns an index line (see `line_of`) for each sequence in an annotation file.
+    """Returns one line of the data set's cached index for each sequence in an annotation file.
 
-    Each frame in a line is a tuple from `co3d_frame`.
+    A line holds the sequence's folder, and each frame's file name and camera (see `co3d_frame`).
     """
     lines = []
     sequences = read_jgz(annotations)
@@ -144,7 +145,10 @@ def co3d_lines(annotations: Path, split: str = "train", curated: bool = False) -
 
 
 def curated_frames(annotations: list[dict], category: Path, split: str) -> list[dict]:
-    """Returns the frames in SET_LIST, in its order, from sequences with quality above QUALITY."""
+    """Returns the frames that the category's set list (SET_LIST) names for `split`, in its order.
+
+    Keeps only sequences whose viewpoint quality score is above QUALITY.
+    """
     good = set()
     for sequence in read_jgz(category / "sequence_annotations.jgz"):
         if (sequence["viewpoint_quality_score"] or 0) > QUALITY:
@@ -181,7 +185,11 @@ def co3d_sequences(annotations: list[dict], splits: Path, split: str) -> dict[st
 
 
 def co3d_frame(frame: dict) -> tuple:
-    """(file, R, T, focal length, principal point, depth factor), or (file, extri, intri)."""
+    """Extracts the file name and the camera from a frame's annotation.
+
+    Returns (file, R, T, focal length, principal point, depth factor) for a PyTorch3D camera, or
+    (file, extrinsics, intrinsics) if the annotation has the keys "extri" and "intri".
+    """
     shapes = {"R": (3, 3), "T": 3, "focal_length": 2, "principal_point": 2, "depth_scale": ()}
     if "extri" in frame:
         shapes = {"extri": (-1, 4), "intri": (3, 3)}

@@ -24,7 +24,7 @@ def read_photos(folders: list[Path]) -> list[list[np.ndarray]]:
 
 
 def detailed_place(rng: Generator, photos: list[np.ndarray]) -> tuple[np.ndarray, np.ndarray]:
-    """Returns the most textured of three random (photograph, position (x, y)) candidates."""
+    """Picks three random spots in `photos`. Returns (photo, (x, y)) of the most textured one."""
     places = []
     for _ in range(3):
         photo = photos[rng.integers(len(photos))]

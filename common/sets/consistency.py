@@ -106,10 +106,10 @@ def small(
 
 
 def filled(view: View, depth: np.ndarray) -> View:
-    """Fills the holes in `view` (from `small`) from nearby points of the full-size `depth` (H, W).
+    """Fills each depth hole in the downscaled `view` from a nearby point of the full-size `depth`.
 
-    Applies only if `depth` consists of isolated points: few of them survive downscaling, and hardly
-    any coincide with a match.
+    Does so only if `depth` (H, W) consists of isolated points, as from lidar. Few such points
+    survive downscaling, and hardly any coincide with a matched keypoint.
     """
     if _is_in_patches(depth) or not (depth > 0).any():
         return view
@@ -138,9 +138,9 @@ def find_matches(
 ) -> list[Match]:
     """Returns the matches of up to `pairs` frame pairs, spread evenly over the `count` frames.
 
-    Each pair uses the first of `gaps` at which the median displacement exceeds `far` times the
-    width, or else the last gap with enough matches. Gaps below half of the previous pair's gap are
-    not tried.
+    For each pair, tries the frame offsets in `gaps` until the keypoints' median displacement
+    exceeds `far` times the image width. If it never does, uses the last offset with enough matches.
+    Offsets below half of the previous pair's offset are not tried.
     """
 
     @cache
@@ -214,9 +214,9 @@ def extent(places: np.ndarray) -> np.ndarray:
 
 
 def lens(view: View) -> np.ndarray | None:
-    """Returns OpenCV distortion coefficients for `view.bend`, or None if that is 0.
+    """Returns OpenCV distortion coefficients for `view`, or None if it has no distortion.
 
-    The distortion moves the image corners outwards by the fraction `bend`.
+    The distortion is radial, and moves the image corners outwards by the fraction `view.bend`.
     """
     if not view.bend:
         return None
@@ -289,7 +289,10 @@ def misses(seen: Seen, way: np.ndarray, floor: float = FLOOR) -> np.ndarray:
 
 
 def misses_at_best(frames: Frames, match: Match) -> np.ndarray:
-    """Like `misses`, but for one pair and with the pose that fits its matches best (PnP)."""
+    """Returns the log reprojection errors (n,) of one frame pair, under a pose fitted by PnP.
+
+    The errors are fractions of the image width.
+    """
     b = frames(match.b)
     points, q = points_of(frames(match.a), match)
     if len(q) < LEAST / 2:
@@ -312,10 +315,11 @@ def misses_at_best(frames: Frames, match: Match) -> np.ndarray:
 
 
 def agreeing(frames: Frames, matches: Sequence[Match], posed: bool) -> tuple[float, int]:
-    """Returns the inlier fraction and the number of matched points with depth.
+    """Returns the fraction of matches that are reprojection inliers, and the number tested.
 
-    The fraction is NaN if there are too few such points. posed: reproject with the given poses;
-    otherwise use fitted poses and a third of the tolerance.
+    Only matches with depth are tested. The fraction is NaN if there are too few of them.
+    posed: if True, reproject with the given poses. If False, fit the poses, and use a third of the
+    inlier threshold.
     """
     agreed, points = 0, 0
     for match in matches:
@@ -366,10 +370,11 @@ def depth_edges(view: View) -> np.ndarray:
 
 
 def edge_ranks(view: View, least: int = 40) -> np.ndarray:
-    """Returns the mean image gradient rank at the depth edges, for each shift of the depth map.
+    """Scores how well depth edges align with image edges, for each shift of the depth map.
 
-    The result is (41, 41), for shifts of -20 to 20 pixels down and right. It is NaN if the depth is
-    sparse, has at most `least` edge pixels, or has edges on 20 % or more of its pixels.
+    A score is the mean percentile rank of the image gradient at the depth edges. The result is
+    (41, 41), for shifts of -20 to 20 pixels down and right. It is NaN if the depth is sparse, has
+    at most `least` edge pixels, or has edges on 20 % or more of its pixels.
     """
     edges = depth_edges(view)[2:-2, 2:-2]  # many images have a border
     is_dense = not view.is_scattered and (view.depth > 0).mean() >= 0.3
@@ -382,8 +387,8 @@ def edge_ranks(view: View, least: int = 40) -> np.ndarray:
 def edge_errors(views: Sequence[View]) -> np.ndarray:
     """Returns an error per view, which is high if the image has weak gradients at the depth edges.
 
-    One or two views get a lower weight: at the full weight, 9 of 91 correct photographs were
-    rejected when checked alone.
+    The errors are scaled down if there are only one or two views. Without that, 9 of 91 correct
+    photographs were rejected when checked alone.
     """
     weight = 6 if len(views) > 2 else 2.5
     ranks = np.array([edge_ranks(view)[19:22, 19:22].max() for view in views])
@@ -391,9 +396,10 @@ def edge_errors(views: Sequence[View]) -> np.ndarray:
 
 
 def in_rows(depth: np.ndarray, *steps: int) -> np.ndarray:
-    """Returns the depths (1 + len(steps), n) of all groups of valid pixels in one row or column.
+    """Samples groups of pixels along the rows and columns, and returns their depths.
 
-    steps: the distances in pixels between consecutive members of a group.
+    steps: the distances in pixels between consecutive members of a group. The result is
+    (1 + len(steps), n), for the n groups in which every pixel has valid depth.
     """
     offsets = np.cumsum([0, *steps])
     found = []
@@ -405,10 +411,10 @@ def in_rows(depth: np.ndarray, *steps: int) -> np.ndarray:
 
 
 def bumps(views: Sequence[View]) -> np.ndarray:
-    """Returns two log planarity errors: for the flattest surfaces, and the flattest slanted ones.
+    """Measures how far the flattest surfaces in the depth maps deviate from planes.
 
-    On a plane, 1 / depth is linear in the pixel position. An error is NaN if there is no such
-    surface.
+    Returns two log errors: one over all surfaces, and one over slanted surfaces only. An error is
+    NaN if there is no such surface. On a plane, 1 / depth is linear in the pixel position.
     """
     step = max(1, round(views[0].depth.shape[1] / EDGES))
     found = [in_rows(view.depth[::step, ::step], EDGES // 8, EDGES // 8) for view in views]
@@ -470,9 +476,10 @@ def each(change: Callable[[View], dict]) -> Callable[[Frames, int], Frames]:
 
 
 def others(part: str, what: str, errors: tuple[str, ...] = ()) -> list[Reading]:
-    """Returns readings that take the field `part` of each view from another frame.
+    """Returns the hypotheses (`Reading`) that each view's field `part` belongs to another frame.
 
     They cover offsets of up to 3 frames, reversed order and alphabetical order.
+    what: the start of the fault's message, such as "depth is".
     """
 
     def read(order: Callable[[np.ndarray], np.ndarray]) -> Callable[[Frames, int], Frames]:
@@ -561,8 +568,8 @@ def normalised(view: View) -> np.ndarray:
 def other_size(K: np.ndarray) -> float | None:
     """Returns the ratio of the image size that K was calibrated for to the actual image size.
 
-    K (3, 3) is normalized. The ratio is inferred from the principal point, which must be off centre
-    by the same factor in x and y. Returns None otherwise.
+    K (3, 3) is normalized by the actual size. The ratio is inferred from the principal point.
+    Returns None if that point is near the centre, or is off by different factors in x and y.
     """
     x, y = 2 * K[0, 2], 2 * K[1, 2]
     if min(x, y) <= 0 or abs(np.log(x / y)) > 0.1 or abs(np.log(x * y) / 2) < 0.1:
@@ -626,12 +633,15 @@ READINGS = [  # alternative interpretations of depth and intrinsics
 
 
 def pose_errors(frames: Frames, matches: Sequence[Match], floor: float = FLOOR) -> np.ndarray:
-    """The mean of `misses` in each pair, (N,); NaN where it has no points."""
+    """Returns each frame pair's mean log reprojection error (N,) under the given poses.
+
+    The error is NaN for a pair with too few points that have depth.
+    """
     return in_pairs(see(frames, matches), moves(frames, matches), floor)
 
 
 def in_pairs(seen: Seen, way: np.ndarray, floor: float = FLOOR) -> np.ndarray:
-    """Like `pose_errors`, but for precomputed points `seen` and relative poses `way`."""
+    """Returns each frame pair's mean log reprojection error (N,) under the relative poses `way`."""
     counts = np.bincount(seen.pair, minlength=len(way))
     sums = np.bincount(seen.pair, misses(seen, way, floor), len(way))
     return sums / np.where(counts, counts, np.nan)
@@ -653,7 +663,10 @@ ERRORS: dict[str, Callable] = {
 
 
 def gain(now: np.ndarray, then: np.ndarray) -> float:
-    """Returns the mean drop in error from `now` to `then`, shrunk towards 0 by the noise level."""
+    """Returns the mean improvement from the current errors `now` to the candidate errors `then`.
+
+    The mean is shrunk towards 0 by its standard error, so that noise does not count as a gain.
+    """
     falls = now - then
     falls = falls[np.isfinite(falls)]
     if not falls.size:
@@ -673,8 +686,8 @@ def fit_unit(
 ) -> tuple[Frames, np.ndarray, float]:
     """Fits the scale factor that makes the depth consistent with the poses.
 
-    Returns the frames with their camera positions divided by the factor, their `pose_errors`, and
-    the factor. The returned factor is 1 unless another one fits clearly better.
+    Returns the frames with their camera positions divided by the factor, each pair's mean log
+    reprojection error, and the factor. The factor is reported as 1 unless it fits clearly better.
     """
     way = moves(frames, matches)
     turned = np.einsum("nij,nj->ni", way[seen.pair, :3, :3], seen.points)
@@ -705,11 +718,12 @@ def gives_up(seen: Seen, way: np.ndarray, other: np.ndarray) -> bool:
 def find_faults(
     frames: Frames, count: int, matches: Sequence[Match], poses: Sequence[Reading] = ()
 ) -> tuple[list[Reading], Frames, float]:
-    """Searches for readings that fit the data clearly better.
+    """Searches for other interpretations of the files (`Reading`) that fit clearly better.
 
-    Returns those readings (applied one after another), the corrected frames, and the factor by
-    which the depth was too small for the poses. poses: the readings of the poses to try, of which
-    the first leaves them unchanged; empty if there are no poses.
+    Returns the readings found, in the order applied, the corrected frames, and the factor by which
+    the depth was too small for the poses.
+    poses: the pose interpretations to try, starting with the unchanged poses. Empty if the frames
+    have no poses.
     """
     if len(matches) > (0 if poses else 2):  # poses fitted to one or two pairs suit many readings
         found, better, factor = search(frames, count, matches, poses)
@@ -728,7 +742,10 @@ def find_faults(
 def search(
     frames: Frames, count: int, matches: Sequence[Match], poses: Sequence[Reading]
 ) -> tuple[list[Reading], Frames, float]:
-    """Like `find_faults`, but does not require a minimum inlier fraction of the result."""
+    """Greedily applies the interpretations (`Reading`) that lower the errors the most.
+
+    Returns the same values as `find_faults`, but does not check that the result has enough inliers.
+    """
     numbers = [match.a for match in matches]
     numbers = numbers or np.linspace(0, count - 1, min(count, 8)).astype(int).tolist()
     fits = lambda errors: (errors > np.log(0.01)).sum() <= len(errors) / 2
@@ -775,9 +792,10 @@ def search(
 
 
 def usual_unit(units: float, off: float = 0.05) -> float:
-    """Snaps `units` (per metre) to the nearest of UNITS if within the log ratio `off`.
+    """Rounds an estimated depth or pose scale to a common value, such as 1000 for millimetres.
 
-    Otherwise rounds it to three significant digits.
+    units: the scale, in stored units per metre. If no value in UNITS has |log(value / units)| below
+    `off`, returns `units` rounded to three significant digits.
     """
     usual = min(UNITS, key=lambda usual: abs(np.log(usual / units)))
     return usual if abs(np.log(usual / units)) < off else float(f"{units:.3g}")

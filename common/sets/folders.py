@@ -32,7 +32,7 @@ DEPTH = ("depth", "depths", "depth_maps", "depthmaps", "depth_images", "aligned_
 def part_of(folder: Path, names: tuple[str, ...]) -> Path | None:
     """Returns the subfolder of `folder` that has one of `names` (case-insensitive), or None.
 
-    `names[0]` is preferred. Raises ValueError if it is absent and several other names match.
+    `names[0]` wins if it exists. If it does not and several other names match, raises ValueError.
     """
     if storage.is_dir(folder / names[0]):
         return folder / names[0]
@@ -44,7 +44,7 @@ def part_of(folder: Path, names: tuple[str, ...]) -> Path | None:
 
 
 def list_pairs(folder: Path) -> list[tuple[Path, Path | None]]:
-    """The images of a folder, each with its depth map or None; see `pair_with`."""
+    """Returns (image, depth map) paths for each image in `folder`; None for a missing depth map."""
     colour = part_of(folder, COLOUR)
     if colour:
         images = list_photographs(colour)
@@ -86,7 +86,7 @@ def read_frame(
 ) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
     """Returns the undistorted image, the depth map in its stored size and units, and K (3, 3).
 
-    K refers to the image; see `read_view`. Without a depth file, the map is all 0 (unknown).
+    K is in the image's pixels. If `depth` is None, the depth map is all 0 (unknown).
     """
     if depth is None:
         photo, K = read_view(image, camera, (2 * camera.K[1, 2], 2 * camera.K[0, 2]))
@@ -108,8 +108,8 @@ def without_skew(
 ) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
     """Resamples an image and its depth map (of any size) to a camera without skew.
 
-    The networks do not model skew. Returns (image, depth, K (3, 3)). Rows are shifted sideways,
-    unless every shift would be less than half a pixel.
+    The networks do not model skew. Returns (image, depth, K (3, 3)). Removing the skew shifts the
+    rows sideways. If all shifts are below half a pixel, only K is changed.
     """
     upright = K.copy()
     upright[0, 1] = 0
@@ -172,7 +172,7 @@ def _remap(
 
 @partial(until_changed, files=lambda folder: [folder, *list_frames(folder)[:1]], size=4096)
 def has_cut_outs(folder: Path) -> bool:
-    """Whether the first image of a folder has transparent parts. Kept for released programs."""
+    """Whether a folder's first image has transparent parts. Kept for backward compatibility."""
     with suppress(OSError, ValueError):  # a bad file is reported later, when it is read
         return any(read_alpha(path) is not None for path in list_frames(folder)[:1])
     return False

@@ -22,12 +22,16 @@ _MEMBERS = 1000  # maximum members to visit per container; longer containers hol
 
 
 def generator_states(module: ModuleType, datasets: Iterable[object]) -> dict[int, str]:
-    """{id: state} of the generators that these data sets and their module refer to."""
+    """Returns {id: state} for the random generators that `datasets` or `module` refer to."""
     return {id(generator): state for generator, state in _generators(module, datasets)}
 
 
 def reseed_generators(module: ModuleType, datasets: Iterable[object], worker_seed: int) -> None:
-    """Reseeds each generator from its state and `worker_seed`, so seeded ones stay reproducible."""
+    """Reseeds the random generators that `datasets` or `module` refer to, for one data worker.
+
+    The new seed depends on the generator's state and `worker_seed`, so a generator that the user
+    has seeded stays reproducible.
+    """
     for generator, state in list(_generators(module, datasets)):
         seed = int.from_bytes(hashlib.sha256(f"{worker_seed} {state}".encode()).digest()[:7], "big")
         if isinstance(generator, torch.Generator):

@@ -14,8 +14,8 @@ _WORDS = {TRAIN: "training", VAL: "validation", BOTH: "both splits"}
 def first_held_out(names: Sequence[str], count: int) -> int:
     """Returns the index of the first validation sample in `names`, which are FOLDER/NAME.
 
-    Holds out the last `count` samples, rounded up to whole folders. Only the first folder can be
-    divided. Raises ValueError if no training sample would remain.
+    Holds out the last `count` samples, rounded up to whole folders. If the cut falls in the first
+    folder, it is not rounded. Raises ValueError if no training sample would remain.
     """
     if count >= len(names):
         raise ValueError(f"--val {count} leaves nothing to train on: try --val {len(names) // 2}")
@@ -39,12 +39,14 @@ def last_recordings(total: int, val: int, unit: str) -> list[str]:
 def is_other_val(
     val: int, earlier: Collection[int], held: set[str], size: int, by_rule: Callable[[], set[str]]
 ) -> bool:
-    """Returns whether --val has changed, in which case the existing samples are split again.
+    """Returns whether --val has changed since the last conversion, so the split must be redone.
 
-    earlier: the recorded values of --val. If there are none, a change is inferred from the split.
-    held: the existing samples that are currently held out.
-    size: the number of held-out samples from this command's source folder, including missing ones.
-    by_rule(): returns the existing samples that `val` would hold out.
+    earlier: the values of --val that earlier conversions stored. If there are none, a change is
+        inferred from the other three arguments.
+    held: the converted samples that are currently held out.
+    size: the number of held-out samples that came from the folder being converted, including those
+        whose source files are now missing.
+    by_rule(): returns the converted samples that `val` would hold out.
     """
     if not val or earlier:
         return not val or val not in earlier
@@ -55,7 +57,10 @@ def is_other_val(
 
 
 def warn_of_moves(out: Path, moves: Mapping[tuple[str, str], list[str]]) -> None:
-    """Warns about sources whose split has changed. moves: {(old split, new split): names}."""
+    """Warns about recordings that have moved between training and validation.
+
+    moves: {(old split, new split): names of the recordings}.
+    """
     for (before, now), names in moves.items():
         change = f"moved from {_WORDS[before]} to {_WORDS[now]} to match --val"
         if before == now:
@@ -82,7 +87,10 @@ def report_split(out: Path, trained: int, held: int, val: int, unit: str) -> Non
 
 
 def report_recordings(out: Path, sides: Mapping[str, str], val: int, unit: str) -> None:
-    """Calls `report_split` with the counts from `sides`: {video or sequence: split}."""
+    """Prints how many recordings are trained on and how many are held out.
+
+    sides: {video or sequence: its split}. A recording with the split BOTH counts for both.
+    """
     trained = sum(side != VAL for side in sides.values())
     report_split(out, trained, sum(side != TRAIN for side in sides.values()), val, unit)
 
@@ -91,7 +99,7 @@ def report_recordings(out: Path, sides: Mapping[str, str], val: int, unit: str) 
 
 
 def split(names: list[str], count: int) -> tuple[list[str], list[str]]:
-    """Splits `names` into (training, validation); see `first_held_out`."""
+    """Returns (training, validation) names. Holds out the last `count`, rounded up to folders."""
     cut = first_held_out(names, count)
     if count and names[0].rpartition("/")[0] == names[cut].rpartition("/")[0]:
         print("WARNING: training and validation share a folder; metrics may be optimistic")

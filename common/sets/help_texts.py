@@ -79,7 +79,8 @@ image among good ones, unless its depth is flipped.
 def describe(command: argparse.ArgumentParser, *paragraphs: str, usage: str | None = None) -> None:
     """Shows `paragraphs` below the options in a subcommand's --help, with their line breaks.
 
-    usage: the script's docstring, to show above them without the other subcommands' examples.
+    usage: the script's docstring. It is shown above the options, without the example commands of
+    other subcommands.
     """
     others = rf"^python \S+ (?!{command.prog.split()[-1]} ).*\n"
     command.description = re.sub(others, "", usage, flags=re.M) if usage else command.description

@@ -1,7 +1,7 @@
-"""Records the ID of the original image behind each sample of a derived copy of a data set.
+"""Remembers which original image each sample of a prepared copy of a data set was made from.
 
-See `fingerprints.image_id`. The IDs are stored in an ordinary file inside the copy, so they are
-packed with it.
+An image's ID is its file size and a checksum (`fingerprints.image_id`). The IDs are stored in an
+ordinary file inside the copy, so they are packed with it.
 """
 
 import json
@@ -18,7 +18,7 @@ IDS_FILE = ".image_ids.json"
 
 
 def load_ids(copy: Path) -> Callable[[str], ImageId | None]:
-    """Returns a function that maps a sample's name to its stored ID, or to None.
+    """Returns a function that maps a sample's name to the ID of its original image, or to None.
 
     Original data sets, and copies made by earlier versions, have no stored IDs.
     """
@@ -27,7 +27,10 @@ def load_ids(copy: Path) -> Callable[[str], ImageId | None]:
 
 
 def save_ids(copy: Path, images: Iterable[tuple[str, Image | None]]) -> None:
-    """Stores the IDs of the (sample, image) pairs in `images`. Other samples keep their IDs."""
+    """Stores the ID of each sample's original image in the data set folder `copy`.
+
+    images: (sample name, original image) pairs. Samples that are not listed keep their IDs.
+    """
     numbers = _read(copy)
     try:
         for name, image in images:
@@ -40,7 +43,7 @@ def save_ids(copy: Path, images: Iterable[tuple[str, Image | None]]) -> None:
 
 
 def _read(copy: Path) -> dict[str, int]:
-    """Returns {sample: ID}, each ID as one integer: that loads several times faster than a pair."""
+    """Returns {sample: image ID}. An ID is one integer, which loads much faster than a pair."""
     if not storage.is_file(copy / IDS_FILE):
         return {}
     try:
@@ -59,10 +62,10 @@ def follow_move(
     images: Iterable[tuple[str, Image | None]],
     stored_id: Callable[[str], ImageId | None],
 ) -> None:
-    """Updates the recorded source path of `item` if the source has moved.
+    """If the input of the output files `item` has moved, updates its path in `outputs`.
 
-    It counts as moved if the old path no longer exists and at least one (sample, image) pair in
-    `images` has the ID that is stored for that sample.
+    The input counts as moved if its old path no longer exists, and at least one of the (sample,
+    image) pairs in `images` still has the image ID that is stored for that sample.
     """
     before = outputs.recorded_source(item)
     if not before or os.path.exists(before[0]):

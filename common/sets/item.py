@@ -1,4 +1,4 @@
-"""Validates an item of a user's data set and converts its values to the required arrays."""
+"""Validates a dict (an "item") returned by a user's data set, and converts its values to arrays."""
 
 from collections.abc import Collection, Sequence
 from contextlib import suppress
@@ -35,8 +35,9 @@ class Item:
     The methods consume keys one at a time, and `further` returns the remaining (extra) keys. They
     return copies, so the user's arrays are never modified.
 
-    source: the data set's FILE.py:NAME. shared_keys: False in a run started by version 0.10, which
-    treated `valid_mask` and similar keys as ordinary extra keys.
+    source: the data set's FILE.py:NAME.
+    shared_keys: whether `valid_mask` and similar keys are applied. False for runs started by
+        version 0.10, which treated them as ordinary extra keys.
     """
 
     def __init__(
@@ -80,7 +81,7 @@ class Item:
         return Mistake(f"{self.where}: '{key}' {found}, expected {expected}")
 
     def value(self, key: str, default: Any = None) -> Any:
-        """Consumes `key` and returns its flag, number or string, or `default` if it is missing."""
+        """Returns the scalar or string under `key`, or `default`. Marks the key as consumed."""
         self._taken.add(key)
         value = self._values.get(key, default)
         return value.item() if isinstance(value, np.ndarray) and value.size == 1 else value
@@ -98,10 +99,11 @@ class Item:
         return np.array(array, dtype, order="C")
 
     def shared(self, key: str, shape: Shape = ()) -> np.ndarray | None:
-        """Returns a mask or flag that several systems support, as bool; None if `key` is missing.
+        """Returns an optional mask or flag, such as `valid_mask`, as a bool array; None if missing.
 
-        The key also stays an extra key. If its shape or type is wrong, it is only an extra key and
-        None is returned; but if it is in `required`, Mistake is raised.
+        The key is not consumed, so it also reaches the batch as an extra key. A value of the wrong
+        shape or type gives a warning and None. It raises Mistake instead if the key is in
+        `required`, that is, if other samples had a usable value.
         """
         if key not in self:
             return None
@@ -122,9 +124,9 @@ class Item:
         return array
 
     def add(self, key: str, form: Form) -> bool:
-        """Declares an extra key that the reader adds. Call this after `further`.
+        """Registers an extra key that the trainer's reader will add to the sample.
 
-        Returns False if the user's item already has `key`.
+        Call this after `further`. Returns False if the user's dict already has `key`.
         """
         if key in self or self.forms is None:
             return False
@@ -174,10 +176,11 @@ class Item:
     def further(
         self, reserved: Collection[str] = (), follow: Sequence[tuple[str, ...]] = ()
     ) -> tuple[dict[str, np.ndarray], dict[str, Any]]:
-        """Returns the keys that have not been consumed, as two dicts.
+        """Returns the extra keys (those not consumed yet) with their values, in two dicts.
 
-        The first has the arrays whose shape begins with an entry of `follow`, such as ("H", "W").
-        The second has all other values. reserved: the batch's own keys, which an item must not use.
+        The first has the arrays whose leading dimensions match an entry of `follow`, such as
+        ("H", "W") for per-pixel maps. The second has all other values.
+        reserved: key names that the trainer uses in its batches. Using one raises Mistake.
         """
         following = {}
         others = {}
@@ -204,7 +207,11 @@ class Item:
     def _leading(
         self, key: str, array: np.ndarray, follow: Sequence[tuple[str, ...]]
     ) -> tuple[np.ndarray, tuple[str, ...]]:
-        """Returns the array and the entry of `follow` that its shape begins with, or () if none."""
+        """Finds the dimension names in `follow`, such as ("H", "W"), that `array` begins with.
+
+        Returns (array, names), with names = () if none match. Drops a leading channel axis of
+        length 1.
+        """
         sizes = {names: tuple(self.sizes[name] for name in names) for names in follow}
         for names, lengths in sizes.items():
             if array.shape[: len(names)] == lengths:
@@ -233,7 +240,10 @@ class Item:
         return array
 
     def _fit(self, key: str, array: np.ndarray, shape: Shape) -> None:
-        """Records an array's named sizes. Raises Mistake if it is empty or does not fit `shape`."""
+        """Checks `array` against `shape`, and stores the lengths of named dimensions such as "H".
+
+        Raises Mistake if the array is empty or does not match.
+        """
         sizes = dict(self.sizes)
         fits = array.ndim == len(shape) and array.size > 0
         for size, length in zip(shape, array.shape, strict=False):

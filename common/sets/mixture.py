@@ -1,4 +1,4 @@
-"""Several training sets: their sampling weights, and the share of the samples that each gets."""
+"""Validates the sampling weights of a mixture of training sets, and formats them for the log."""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -32,7 +32,7 @@ def check_weights(weights: Mapping[str, Any]) -> list[float]:
 
 
 def weights_of(entries: Sequence[Any], by_size: Sequence[Any] = ()) -> list[float]:
-    """Returns the checked weights (see `check_weights`) of a list like `data.datasets`.
+    """Returns the validated sampling weight of each entry in a list such as `data.datasets`.
 
     by_size: special weight values that stand for a function of the set's size. They count as 1
     here, as does a missing weight.
@@ -47,7 +47,7 @@ def weights_of(entries: Sequence[Any], by_size: Sequence[Any] = ()) -> list[floa
 
 
 def describe_shares(parts: Sequence[Part], replay: float) -> list[str]:
-    """Returns a log line with each set's share of the samples; [] if there is only one set.
+    """Returns one log line per data set with its percentage of the samples; [] for a single set.
 
     replay: the fraction of the samples that comes from the replay data.
     """

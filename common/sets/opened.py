@@ -36,7 +36,7 @@ Role = Literal["train", "replay", "val", "keep"]
 
 
 class Scenes(NamedTuple):
-    """Data of the kind that the initial weights were trained on."""
+    """How to generate and open synthetic scenes like the initial weights' training data."""
 
     system: str  # with `options`, the arguments of `python -m synth`
     options: str
@@ -60,13 +60,17 @@ class Opened(NamedTuple):
 
 
 def user_set_of(source: object) -> UserSet | None:
-    """Returns the `UserSet` (FILE.py:NAME) behind `source`; None for files or a caller's object."""
+    """Returns the `UserSet` (FILE.py:NAME) that the data set `source` reads from, if any.
+
+    Returns None if `source` reads files, or is an object passed in from Python.
+    """
     return getattr(source, "user_set", None)
 
 
 class RunData:
     """The training, replay, validation and reference data of a run.
 
+    Replay data is mixed into training to limit forgetting, and reference data measures forgetting.
     `train`, `replay`, `held_out` and `reference` have system-specific types, and each may mix
     several data sets. `opened` lists all the individual sets in a common form.
     """
@@ -96,7 +100,7 @@ class RunData:
 
         read: reads a sample of `dataset`; used if there is no replay.
         sets_of: lists the individual sets in `dataset` or in the replay data.
-        sizes_of, lead: see `with_all_keys`.
+        sizes_of, lead: give the shapes of the zeros that fill missing extra keys (`with_all_keys`).
         """
         self.train = dataset
         self._read = read
@@ -167,13 +171,13 @@ class RunData:
         return keys_of(it.user_set for it in self.trained)
 
     def names(self) -> dict[str, Names]:
-        """For `Run.compare`: the names of each set's samples, by its option."""
+        """Returns {config option: sample names} of each set, to check that all ranks agree."""
         if dist.world_size() == 1:
             return {}
         return {it.option: it.names() for it in self.opened}
 
     def describe(self, log: Logger) -> None:
-        """Logs the mixture's shares and the extra keys of each user class.
+        """Logs each training set's fraction of the samples, and the extra keys of each user class.
 
         Also warns about held-out samples that are in the training data.
         """
@@ -202,10 +206,10 @@ class RunData:
         return overlap.images_of(self.trained, self._say)
 
     def track_training(self, run: Run) -> None:
-        """Warns about held-out samples that were trained on before this launch.
+        """Warns about held-out samples that were trained on before a resume, or in a parent run.
 
-        Also adds the current training images to the run's list, after the next checkpoint is
-        saved. Call this after `describe`.
+        Also schedules adding the current training images to the run's trained_on.json, once the
+        next checkpoint is saved. Call this after `describe`.
         """
         if not dist.is_main():
             return
@@ -223,7 +227,10 @@ class RunData:
         run.checkpoints.after_next_save.append(write)
 
     def label_digest(self) -> LabelDigest:
-        """Returns the value for `Validation.labels`. Omits generated scenes, which never change."""
+        """Returns a function that hashes the validation and reference files, to detect changes.
+
+        Generated scenes are left out, because they never change.
+        """
         return LabelDigest([it.files for it in self.scored if it.files], self._say)
 
     def _describe_scored(self, opened: Opened) -> str:
@@ -235,8 +242,10 @@ class RunData:
         return f"validation data ({source}): {first}" + (f" and {more} more" if more else "")
 
     def prepare_classes(self, mode: str, log: Logger) -> None:
-        """Set how the user's classes are read, see `Record.class_mode`, and check their items. All
-        ranks call this.
+        """Sets how the user's data set classes are seeded, and checks a few of their samples.
+
+        mode: "varied" gives each training sample a new random state; for the other modes, see
+        `Record.class_mode`. All ranks must call this.
         """
         for it in self.opened:
             if it.user_set:
@@ -261,7 +270,10 @@ class RunData:
         return partial(self._visit, read) if self._repeats else read
 
     def _visit(self, read: Read, key: int | tuple[int, ...], attempt: int = 0) -> dict[str, Any]:
-        """Reads a sample inside `visits.visit`, so that user classes make fresh random choices."""
+        """Reads a training sample, seeding the user's classes from its position in the run.
+
+        Also runs the repeatability and overlap checks of user_checks.py.
+        """
         for check in self._repeats:
             check.check_worker()
         position = key[0] if isinstance(key, tuple) else key
@@ -273,7 +285,7 @@ class RunData:
         return sample
 
     def mixed(self, log: Logger) -> Read:
-        """Returns read(key, attempt) for `train`, with the fraction `data.replay` from `replay`."""
+        """Returns read(key, attempt). It takes the fraction `data.replay` from the replay data."""
         if not self._replay_scenes:
             return self._read
         system, options, _ = self._replay_scenes
@@ -285,7 +297,7 @@ class RunData:
         return with_all_keys(read, user_sets, self._sizes_of, warn, self._lead)
 
     def reference_source(self) -> Scenes:
-        """Returns the value for `Validation.reference`."""
+        """Returns how to generate and open the reference data, for `Validation.reference`."""
         return self._reference_scenes._replace(open_set=self._open_reference)
 
 

@@ -1,16 +1,18 @@
 """Warns about held-out samples that are, or once were, in the training data. Never stops a run.
 
 Two samples overlap if they have the same path, or an image with the same content. Only images with
-equal file sizes are read. A run records the IDs of all images in its training sets so far, and in
-those of the run that it started from, in
+equal file sizes are read. A run lists all images that have been in its training sets, or in those
+of the run that it started from, in
 
     WORKSPACE/checkpoint/trained_on.json    {"images": [[size, checksum], ...]}
 
-The list is written after the first checkpoint of each launch. It is not part of any weights file.
+The list is written at the first checkpoint after each start or resume. It is not part of any
+weights file. If it cannot be read or written, the run warns and continues. eval.py also checks the
+list if it is given a workspace.
 
-eval.py also warns if it is given a workspace. Remote sets are compared by path, and data set
-classes only within one launch. Above 20,000 files, or 1 GB of validation files, the content checks
-are skipped, which is logged. If the list cannot be read or written, the run warns and continues.
+Limits: remote sets are compared only by path. A user's data set class is compared only with the
+current training data. Above 20,000 files, or 1 GB of validation files, the content checks are
+skipped, and the log says so.
 """
 
 import json
@@ -35,7 +37,10 @@ _Opened = Any  # `opened.Opened`; importing it here would be circular
 
 
 def images_of(sets: Iterable[_Opened], say: _Say) -> _Images:
-    """Returns the images of the sets that are cheap to compare, and logs each skipped set."""
+    """Returns the (sample, image) pairs of `sets`, for comparing the images by content.
+
+    Skips and logs the sets for which that is not feasible, such as large or remote ones.
+    """
     images = []
     for it in sets:
         with _warning(f"list the images of {it.option}", say):
@@ -136,7 +141,7 @@ def read_trained(weights: str | Path | None, say: _Say) -> set[ImageId]:
 
 
 def write_trained(folder: Path, earlier: set[ImageId], images: _Images, say: _Say) -> None:
-    """Writes the IDs in `earlier` and of `images` to TRAINED_ON in the checkpoint `folder`."""
+    """Writes trained_on.json in `folder`, with the image IDs in `earlier` and those of `images`."""
     with _warning(f"write {folder / TRAINED_ON}, the list of the training images", say):
         ids = earlier.union(filter(None, (id_of(image) for _, image in images)))
         if ids:
@@ -144,8 +149,10 @@ def write_trained(folder: Path, earlier: set[ImageId], images: _Images, say: _Sa
 
 
 def warn_if_trained(weights: str | Path | None, sets: Callable[[], Sequence[_Opened]]) -> None:
-    """For eval.py: warn of samples that were trained on by the run that these weights belong to.
-    sets() is called only if there is such a run. All ranks call this.
+    """For eval.py: warns about evaluation samples that `weights` were trained on.
+
+    sets(): returns the evaluation sets. It is called only if the weights' run has a list of its
+    training images. All ranks must call this function.
     """
     ids = read_trained(weights, print) if dist.is_main() else set()
     if not dist.gather(bool(ids))[0]:
@@ -157,9 +164,9 @@ def warn_if_trained(weights: str | Path | None, sets: Callable[[], Sequence[_Ope
 
 
 def _find_list(weights: str | Path | None) -> Path | None:
-    """Returns the path of the TRAINED_ON file for `weights`, or None.
+    """Returns the path of the trained_on.json of the run that `weights` belong to, or None.
 
-    weights: a run's folder, RUN:STEP, or a file or pipeline in that folder.
+    weights: a run's folder, RUN:STEP, or a weights file or pipeline/ folder inside the run.
     """
     if not weights:
         return None

@@ -37,7 +37,7 @@ def note_left_out(reason: str, known: np.ndarray, kept: np.ndarray) -> None:
 
 
 def is_counting() -> bool:
-    """Returns whether `Proof.counting` is active, so callers can skip costly masks otherwise."""
+    """Returns whether dropped labels are being counted. If not, callers can skip costly masks."""
     return _notes.get() is not None
 
 
@@ -80,7 +80,10 @@ class Proof:
 
     @contextmanager
     def counting(self) -> Iterator[None]:
-        """Collects `note_left_out` calls. Wrap it around reading a sample and calling `count`."""
+        """Context manager that collects the dropped labels that `note_left_out` reports.
+
+        Read one sample inside it, and call `count` before leaving it.
+        """
         token = _notes.set([])
         try:
             yield
@@ -103,8 +106,9 @@ class Proof:
     def read_back(
         self, source: object, read: Callable[[], None], files: Iterable[Path], is_first: bool
     ) -> None:
-        """Call after writing each sample. Deletes `files` and raises ValueError if it is wrong.
+        """Spot-checks a sample that has just been converted. Call this after writing each one.
 
+        If the check fails, deletes the sample's `files` and raises ValueError.
         read: reads the sample as training does and compares it with the source. It is called for
         samples 1, 2, 4, 8 and so on, for the first sample of a sequence (`is_first`), and for every
         sample after a failure.

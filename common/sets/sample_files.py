@@ -40,7 +40,10 @@ def size_of(image: Image) -> int | None:
 
 
 def id_of(image: Image, middle_only: bool = False) -> ImageId | None:
-    """Like `image_id`, but also works inside a packed set. Returns None if the file is missing."""
+    """Returns an image's ID, (file size, checksum), or None if the file is missing.
+
+    Unlike `image_id`, also works for an image inside a packed data set.
+    """
     if isinstance(image, tuple):
         return image
     packed, name = packed_at(image)

@@ -1,4 +1,6 @@
-"""Tracks the sources of `tools/data.py convert` across conversions. See docs/data-formats.md.
+"""Tracks the inputs of `tools/data.py convert` across conversions. See docs/data-formats.md.
+
+A "source" is one input: a capture, video, object or stereo pair.
 
     sources = Sources(outputs, root, [Source(...), ...], stored)    # recognises and names them
     sources.check(items)
@@ -6,11 +8,11 @@
     with sources.converting():
         sources.convert(items, write, unit)
 
-A line is appended to the record, OUT/.written/sources.jsonl, whenever a source changes. The last
-line for a name is that source's current state.
+OUT/.written/sources.jsonl (the "record") gets a new line, an `Entry`, whenever a source changes.
+The last line for a name is that source's current state.
 
-Matching a source to the record is heuristic, so it must never lose data. If a source lacks images
-that its stored samples were made from, the replaced samples are set aside: see files/set_aside.py.
+Matching a source to its entry is heuristic, so it must never lose data. If a source has lost images
+since it was converted, its old samples are backed up before being replaced: see files/set_aside.py.
 """
 
 import hashlib
@@ -79,7 +81,10 @@ class Entry:
 
 @dataclass(eq=False)
 class Source:
-    """A capture, video, object or pair. The keys of its files must not depend on its own name."""
+    """One input of `convert`: a capture, video, object or stereo pair.
+
+    The keys of `images` and `others` must stay the same if the source is renamed.
+    """
 
     given: str
     path: Path
@@ -110,7 +115,10 @@ class Source:
         return size << 32 | value if size else None
 
     def job(self, *more: object) -> str:
-        """For `Item.job`: a digest of all that the result depends on."""
+        """Returns a digest of the source's files, its options, the version and `more`.
+
+        It is used as `Item.job`: the source is converted again if the digest changes.
+        """
         contents = [(key, size, value) for key, (size, _, value) in self.entry.files.items()]
         text = json.dumps([__version__, contents, self.options, more], default=str, sort_keys=True)
         return hashlib.sha256(text.encode()).hexdigest()[:16]
@@ -132,7 +140,10 @@ def of_frames(
 
 
 def as_note(finding: Finding) -> list:
-    """Serializes a finding as a note for `Sources.finish`. `Finding(name, *note)` restores it."""
+    """Converts a data check's result to a list, for storing in sources.jsonl.
+
+    `Finding(name, *note)` restores the result from that list.
+    """
     return [float(finding.fit), finding.fault, finding.setting, bool(finding.proven), finding.error]
 
 
@@ -156,7 +167,10 @@ def read_entries(out: Path) -> Iterator[Entry]:
 
 
 def files_below(folder: Path, out: Path) -> tuple[dict[str, Path], dict[str, Path]]:
-    """Returns `Source.images` and `Source.others` for a folder of any layout, excluding `out`."""
+    """Lists the files below `folder`, except those in `out`, as (images, other files).
+
+    Both are {relative name: path}. Label maps, such as depth or masks, count as other files.
+    """
     inner = source_paths(out, folder)[1]
     images, others = {}, {}
     for name in storage.walk(folder)[0]:
@@ -167,10 +181,11 @@ def files_below(folder: Path, out: Path) -> tuple[dict[str, Path], dict[str, Pat
 
 
 class Sources:
-    """The sources of one `convert` command. Sets the `entry` of each source.
+    """The inputs of one `convert` command, each matched with its entry in sources.jsonl.
 
-    root: the folder in which the sources were found. stored: {name: split} of the sources already
-    in the converted set, possibly written by a version that kept no record of sources.
+    root: the folder in which the sources were found.
+    stored: {name: split} of the sources that are already in the converted set. They may have no
+        entry if an older version converted them.
     """
 
     def __init__(
@@ -203,7 +218,10 @@ class Sources:
         self.may_keep = not outputs.overwrite or is_continued
 
     def _recognise(self) -> None:
-        """Match sources with entries: by path and images, by images, by path, and last by name."""
+        """Matches each source with its entry from an earlier conversion.
+
+        Tries in this order: same path and images, same images, same path, same name.
+        """
         at_path = defaultdict(list)
         for entry in sorted(self.entries.values(), key=lambda entry: entry.is_missing):
             for path in entry.paths:
@@ -237,7 +255,7 @@ class Sources:
             self.entries[source.name] = source.entry
 
     def _protect(self) -> None:
-        """Marks the sources that lack images used by the stored samples that they will replace."""
+        """Flags the sources that have lost images, so that their old samples get backed up."""
         for source in self.all:
             before = self._before.get(source.name)
             if before:
@@ -253,9 +271,9 @@ class Sources:
     def _may_replace(self, source: Source, entry: Entry) -> bool:
         """Returns whether `source`, found at a new path, may replace the samples of `entry`.
 
-        Sharing images is not enough: under another name and in another folder, or outside the
-        source's folder, the same images may have a different kind of labels. The entry's samples
-        may be the only remaining copy of its labels.
+        Common images are not enough: they may now come with other labels, and the entry's samples
+        may be the only copy of the old labels. All files of `entry` must therefore match if both
+        the name and the parent folder have changed, or if the images are outside `source.path`.
         """
         if entry.name not in self.absent:
             return False
@@ -278,7 +296,10 @@ class Sources:
             source.entry.images = source.entry.images or entry.images  # if all are unreadable now
 
     def _name(self, source: Source) -> str:
-        """Names an unmatched source. `Outputs` decides if it may replace one of the same name."""
+        """Returns the name in the converted set for a source that has matched no entry so far.
+
+        This may be a stored source's name. `Outputs` then decides whether it may be replaced.
+        """
         name = source.given
         namesake = self.absent.get(name)
         if namesake and not namesake.files:
@@ -301,13 +322,16 @@ class Sources:
         return {it.name for it in self.absent.values() if it.paths and not self.is_in_root(it)}
 
     def _is_gone(self, entry: Entry) -> bool:
-        """Whether an absent entry's source is missing, rather than in another source folder."""
+        """Whether the source of an unmatched `entry` has disappeared.
+
+        False if it still exists outside the folder that is being converted.
+        """
         places = (os.path.join(self.outputs.folder.resolve(), path) for path in entry.paths)
         is_there = any(storage.is_dir(path) or storage.is_file(path) for path in places)
         return bool(entry.paths) and (self.is_in_root(entry) or not is_there)
 
     def split(self, val: int, rule: Callable[[Sequence[Source]], Sequence[str]]) -> None:
-        """Assigns each source to a split (`side`).
+        """Assigns each source to training, validation or both, and stores that in `entry.side`.
 
         rule(sources): returns the splits that these sources would get in a first conversion.
         """
@@ -346,10 +370,11 @@ class Sources:
         return {entry.val for entry in entries if entry.val is not None}
 
     def check(self, items: Mapping[Source, Item]) -> None:
-        """Calls `Outputs.check`, after recording the new paths of sources that have moved.
+        """Checks that each source's output files (`items`) may be written, and raises if not.
 
-        Without --overwrite, raises OtherSource if a different recording has a stored name: the
-        stored samples may be the only remaining copy of the original recording.
+        First stores the new paths of sources that have moved. Without --overwrite, raises
+        OtherSource if a source has the name of a different, already converted recording, whose
+        samples may be its only remaining copy.
         """
         folder = self.outputs.folder
         for source in [] if self.outputs.overwrite else self.all:
@@ -364,7 +389,10 @@ class Sources:
         self.outputs.check(items.values())
 
     def is_current(self, source: Source, item: Item) -> bool:
-        """Returns whether `source` is up to date. If so, its entry has the notes from `finish`."""
+        """Returns whether the converted files of `source` are up to date.
+
+        If so, `source.entry.notes` holds what its last conversion passed to `finish`.
+        """
         is_current = self.may_keep and source.entry.notes.get("job") == item.job
         is_current = is_current and self.outputs.progress(item) == "done"
         self.unchanged += is_current
@@ -373,10 +401,10 @@ class Sources:
     def convert(
         self, items: Mapping[Source, Item], write: Callable[[Source, Item], dict | None], unit: str
     ) -> dict[Source, str]:
-        """Calls `write` and `finish` for each source that is not up to date.
+        """Converts each source that is not up to date, by calling write(source, item).
 
-        `write` returns the source's notes. Returns {source: error message} for the sources that
-        failed; their earlier samples are kept.
+        `write` may return a dict to store in the source's `entry.notes`. Returns {source: error
+        message} for the sources that failed; their earlier samples are kept.
         """
         failed = {}
         for source, item in progress_bar(items.items(), "convert", unit=unit):
@@ -396,7 +424,7 @@ class Sources:
 
     @contextmanager
     def converting(self) -> Iterator[None]:
-        """Context manager for the conversion. Saves the record first, in case of interruption."""
+        """Context manager for converting. Saves sources.jsonl first, in case of an interruption."""
         folder = self.outputs.folder
         self._report_names()
         for entry in self.missing:
@@ -427,16 +455,16 @@ class Sources:
             print(f"{share} unchanged, not converted again")
 
     def _undo(self, size: int) -> None:
-        """Truncates the record to `size` bytes after a command that converted nothing.
+        """Truncates sources.jsonl to its earlier `size` after a command that converted nothing.
 
-        This keeps a mistaken command from changing the split.
+        This keeps a mistaken command from changing the training/validation split.
         """
         os.truncate(self._record, size)
         if not size:
             self._record.unlink()
 
     def save(self, source: Source | None = None) -> None:
-        """Appends the changed entries to the record: all of them, or only that of `source`."""
+        """Appends the entries that have changed to sources.jsonl. source: save only its entry."""
         entries = [source.entry] if source else self.entries.values()
         hashes = {entry.name: hash(repr(vars(entry))) for entry in entries}
         changed = [name for name in hashes if hashes[name] != self._saved.get(name)]
@@ -455,13 +483,19 @@ class Sources:
             print(f"{folder}: stored under other names, because theirs are taken: {some_of(new)}")
 
     def report_missing(self, fate: str = _STAYING) -> None:
-        """Warns about missing sources that still have samples. fate: what happens to those."""
+        """Warns about sources that have disappeared but still have converted samples.
+
+        fate: the end of the warning, which says what happens to those samples.
+        """
         names = [entry.name for entry in self.missing if entry.name in self.stored]
         if names:
             print(f"WARNING: {self.outputs.folder}: source missing for {some_of(names)}: {fate}")
 
     def report_sides(self, moves: Mapping[tuple[str, str], list[str]]) -> None:
-        """Warns about changed splits and recordings in both splits. moves: see `warn_of_moves`."""
+        """Warns about sources that have changed split, and recordings that are in both splits.
+
+        moves: {(old split, new split): names of the sources}.
+        """
         sides = defaultdict(set)
         for source in self.all:
             sides[source.recording or source.name].add(source.side)
@@ -479,7 +513,7 @@ def _read_files(source: Source, earlier: Mapping[str, list]) -> None:
 
 
 def _fingerprint(path: Path | str, earlier: list | None) -> list:
-    """Like `fingerprint`, but also works for a file in a packed set.
+    """Returns [size, time, checksum] of a file, which may be inside a packed data set.
 
     Returns zeros for an unreadable file; the conversion reports the error later.
     """
@@ -494,8 +528,8 @@ def _fingerprint(path: Path | str, earlier: list | None) -> list:
 def _share(source: Source, entry: Entry) -> float:
     """Returns the fraction of images that `source` and `entry` have in common.
 
-    It is relative to the number that both can have, because the stride may have changed. Above 0.5,
-    the two count as the same recording.
+    The denominator is the most that they could have in common, because --stride may have changed.
+    Above 0.5, the two count as the same recording.
     """
     images = set(source.entry.images)
     known = {size << 32 | value for size, value in entry.contents()}.union(entry.images)
@@ -508,8 +542,8 @@ def _share(source: Source, entry: Entry) -> float:
 def _share_left(source: Source, entry: Entry) -> float:
     """Returns the fraction of the images of `entry` that `source` still has.
 
-    Files that are not being converted now count too. Of those, only files with the name of a
-    missing image are read.
+    Images that are on disk but are not being converted now, as with a larger --stride, count too.
+    To find them, only files with the name of a missing image are read.
     """
     images = set(entry.images)
     missing = images.difference(source.image_id(key) for key in source.images)
@@ -529,7 +563,7 @@ def _has_same_frames(source: Source, before: Entry) -> bool:
 
 
 def _most_similar(source: Source, entries: Iterable[Entry]) -> Entry | None:
-    """The entry that best matches a source, if it is the same recording."""
+    """Returns the entry most similar to `source`, or None unless over half the images match."""
     rank = lambda entry: (_share(source, entry), entry.given == source.given, not entry.is_missing)
     best = max(entries, key=rank, default=None)
     return best if best and best.images and rank(best)[0] > 0.5 else None

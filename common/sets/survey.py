@@ -34,7 +34,7 @@ _examine: Callable[[list[int]], list]  # set in each worker process by `start_wo
 
 
 class Scope(NamedTuple):
-    """How much `check` compares, and where it lists the bad scenes."""
+    """The options of `check`: which scenes to examine, and where to list the bad ones."""
 
     all: bool = False  # every scene, not a sample
     workers: int | None = None  # None: one for each core
@@ -46,7 +46,7 @@ ALL = Scope(all=True)
 
 
 def add_options(command: argparse.ArgumentParser, key: str, is_all: bool = False) -> None:
-    """Adds the command-line options of `Scope`.
+    """Adds --all, --exclude and --workers to the `check` subcommand.
 
     key: the config key that takes the exclusion list. is_all: make --all the default.
     """
@@ -66,10 +66,11 @@ def scope_of(args: argparse.Namespace) -> Scope:
 def examine(
     count: int, some: Examine, scope: Scope, run: int = 1, together: int = 1
 ) -> dict[int, Finding]:
-    """Returns {index: finding} for all `count` scenes if `scope.all`, otherwise for a sample.
+    """Checks all `count` scenes if `scope.all`, or else a sample. Returns {index: finding}.
 
-    some(indices): examines those scenes. run: see `verdict.sample`. together: the number of scenes
-    per call of `some` when all are examined.
+    some(indices): checks those scenes and returns their findings.
+    run: the number of consecutive scenes per random draw, when sampling.
+    together: the number of scenes per call of `some`, when checking all.
     """
     if not scope.all:
         return verdict.sample(count, some, SCENES, run)

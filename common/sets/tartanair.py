@@ -68,7 +68,10 @@ def load_tartanair_poses(path: Path) -> np.ndarray:
 
 
 def tartanair_poses(rows: np.ndarray) -> np.ndarray:
-    """(n, 7) tx ty tz qx qy qz qw in north-east-down axes -> poses (n, 4, 4)."""
+    """Converts rows (n, 7) of tx ty tz qx qy qz qw to poses (n, 4, 4) in OpenCV's axes.
+
+    The rows use TartanAir's north-east-down axes.
+    """
     poses = np.tile(np.eye(4), (len(rows), 1, 1))
     poses[:, :3, :3] = Rotation.from_quat(rows[:, [4, 5, 3, 6]]).as_matrix()
     poses[:, :3, 3] = rows[:, [1, 2, 0]]

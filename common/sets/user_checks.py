@@ -62,7 +62,10 @@ class _Warning:
 
 
 class RepeatCheck:
-    """Compares a few items of a class between reads, ranks and workers. All ranks create it."""
+    """Warns if a few samples of a user's data set differ between reads, ranks or workers.
+
+    All ranks must create this object.
+    """
 
     def __init__(self, source: UserSet, log: Logger) -> None:
         self.source = source
@@ -86,7 +89,10 @@ class RepeatCheck:
                 break
 
     def check_worker(self) -> None:
-        """Compares the items once in each new process. Call this before every sample."""
+        """Warns if this worker's samples differ from those of the main process.
+
+        Call this before every sample. It compares only once in each new process.
+        """
         if self._process == os.getpid():
             return
         self._process = os.getpid()
@@ -131,9 +137,10 @@ def _path_of(item: Item) -> str:
 
 
 class OverlapCheck:
-    """Detects validation items in another class's training items, by their image or their `path`.
+    """Warns if a validation sample of one user class is also a training sample of another.
 
-    Within a single class, `warn_if_shared` compares the indices instead.
+    Samples match if they have the same image or `path`. If one class provides both splits,
+    `warn_if_shared` compares the indices instead.
     """
 
     def __init__(self, trained: Sequence[Used], validated: Sequence[Used], log: Logger) -> None:

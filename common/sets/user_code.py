@@ -80,10 +80,10 @@ def open_file(path: Path) -> None:
 
 
 def new_key(path: Path, name: str, owner: object) -> str:
-    """Returns the cache key under which the data set `name` of an opened file is built.
+    """Returns the cache key for the user's data set FILE.py:NAME, given as `path` and `name`.
 
-    Within a command, the file is executed once and each NAME is built once. Outside a command, each
-    `owner` gets its own data set, which lives as long as the owner.
+    While a script's main() runs, the file is executed once and all callers share one data set per
+    name. At other times, each `owner` object gets a separate data set, which is freed with it.
     """
     command = scope.current()
     with _lock:
@@ -111,7 +111,7 @@ def _forget(path: Path, key: str) -> None:
 
 
 def module_of(path: Path) -> ModuleType:
-    """The module of an opened file. Call it inside `running`."""
+    """Returns the module of the user's file, executing it on first use. Call inside `running`."""
     file = _files[path]
     if file.module is None:
         file.module = _load(file)
@@ -171,7 +171,10 @@ def rewind(path: Path, name: str) -> None:
 
 
 def build(path: Path, name: str, builder: Callable[[], Any]) -> Any:
-    """Returns `builder()`, cached under the key `name` of an opened file until it is released."""
+    """Returns the cached data set `name` of the user's file, calling `builder()` if there is none.
+
+    name: a key from `new_key`. The data set may be dropped before a fork, and is then rebuilt.
+    """
     with _lock:
         file = _files[path]
         if name not in file.built:
@@ -191,18 +194,18 @@ def build(path: Path, name: str, builder: Callable[[], Any]) -> Any:
 
 
 def built_of(path: Path) -> dict[str, Any]:
-    """Returns this process's cache {key: data set} for an opened file."""
+    """Returns this process's cache {key: data set} for the user's file at `path`."""
     return _files[path].built
 
 
 def lock() -> AbstractContextManager[bool]:
-    """The lock that `running` holds."""
+    """Returns the lock that lets only one thread at a time run the user's code."""
     return _lock
 
 
 @contextmanager
 def running(path: Path, where: str, seed: int) -> Iterator[None]:
-    """Context manager for running the code of an opened file.
+    """Context manager for running code from the user's file at `path`.
 
     In the block, the file can import its local modules, and the global generators are seeded with
     `seed`, so every process draws the same numbers. Any exception is re-raised as a ValueError that
@@ -234,7 +237,7 @@ def reseed(seed: int) -> None:
 
 
 def _is_training_thread() -> bool:
-    """Returns whether this is the main thread or the thread that runs the current command.
+    """Returns whether this is the main thread, or the thread that runs the script's main().
 
     Other threads must not seed PyTorch's generator, because training is drawing from it.
     """
@@ -331,7 +334,7 @@ def _generators_of(file: _File) -> dict[int, str]:
 
 
 def draws_from_own_generator(path: Path) -> bool:
-    """Whether reading an item has created or advanced one of the file's own random generators."""
+    """Whether reading samples has created or advanced a private random generator of the file."""
     file = _files[path]
     if not file.has_drawn:
         file.has_drawn = not _generators_of(file).items() <= file.generators.items()
@@ -339,7 +342,7 @@ def draws_from_own_generator(path: Path) -> bool:
 
 
 def is_built_by_each_worker(path: Path) -> bool:
-    """Whether the workers cannot share the data sets of an opened file."""
+    """Whether each worker must rebuild the file's data sets, as they hold open files or threads."""
     return system.CAN_FORK and _files[path].opens_when_built
 
 
@@ -363,7 +366,10 @@ def prepare_workers() -> None:
 
 
 def _release_file(file: _File) -> bool:
-    """Drops a file's objects until its handles are closed. Returns False if it held no handles."""
+    """Drops the data sets of `file`, and its module if needed, to close their files and threads.
+
+    Returns False if none were open.
+    """
     for name in file.built.keys() - file.builders.keys():  # the cached last item may hold handles
         file.built.pop(name, None)
     draws_from_own_generator(file.path)  # sets `has_drawn` while the data sets still exist
@@ -380,7 +386,7 @@ def _release_file(file: _File) -> bool:
 
 
 def _release() -> None:
-    """Closes the data sets' handles before every fork, including a user's own DataLoader's."""
+    """Closes the data sets' files and threads. Runs before every fork, even a user's own."""
     if getattr(_inside, "depth", 0):  # the user's code starts processes of its own
         return
     with _lock:
@@ -391,8 +397,8 @@ def _release() -> None:
 def _start_child() -> None:
     """Runs in the child after a fork. Schedules the reseeding of the inherited generators.
 
-    They are reseeded at the first read, or at the second for a released data set: its first read
-    reopens its files and may draw a seeded split.
+    Normally they are reseeded at the first read. If the data set was dropped before the fork, they
+    are reseeded at the second: the first read reopens its files, and may draw a seeded split.
     """
     global _lock
     _lock = threading.RLock()  # the old lock may be held by a thread that the child does not have

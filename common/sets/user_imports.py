@@ -15,7 +15,10 @@ _OURS = ("common", "synth", "lbm", "stereo", "moge", "pi3", "mvdiff")
 
 
 def import_folders(path: Path) -> list[Path]:
-    """The file's folder, the folder above its package, and the working folder."""
+    """Returns the folders that the user's file can import from.
+
+    These are the file's folder, the folder above its package, and the working folder.
+    """
     working = [] if Path.cwd() == ROOT else [Path.cwd()]
     return list(dict.fromkeys([path.parent, _above_package(path), *working]))
 

@@ -41,9 +41,11 @@ _as_in_0_10: set[Path] = set()  # class files of a run resumed from 0.10, see `s
 
 
 def set_run_mode(mode: str, options: Iterable[object]) -> None:
-    """Applies a run's `Record.class_mode` to the FILE.py:NAME values in `options`.
+    """Makes the user's data set classes behave as in version 0.10 if `mode` is "0.10".
 
-    Call this before the classes are opened. A copy of 0.10's train.py sets the mode nowhere else.
+    mode: the run's `Record.class_mode`. options: config values, searched for FILE.py:NAME.
+    Call this before the classes are opened. It is the only place that sets the mode for users who
+    run a copy of version 0.10's train.py.
     """
     _as_in_0_10.clear()
     for value in options if mode == "0.10" else ():
@@ -146,7 +148,10 @@ class UserSet:
         return [self._as_item(frames[n], f"{self.where(index)}[{n}]") for n in numbers]
 
     def peek(self, index: int, frames: int = 1) -> list[Item]:
-        """Reads item `index` uncached, or up to `frames` of its frames; [] if that fails."""
+        """Reads item `index`, bypassing the cache. Returns [] if reading fails.
+
+        Returns [item] for a dict, or up to `frames` evenly spaced frames for a sequence.
+        """
         user_code.built_of(self.file).pop(f"{self._key}[]", None)
         try:
             with self._reading(index) as raw:
@@ -204,7 +209,10 @@ class UserSet:
 
     @contextmanager
     def _reading(self, index: int) -> Iterator[Any]:
-        """Yields the raw item `index` inside `user_code.running`, since it may load lazily."""
+        """Yields the user's `dataset[index]`.
+
+        The `with` block runs as user code (`user_code.running`), since the item may load lazily.
+        """
         dataset, count = self._build()
         if count != self._count:
             fault = f"has {count} items now, and had {self._count} when it was opened"

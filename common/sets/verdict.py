@@ -61,9 +61,10 @@ Examine = Callable[[list[int]], list[Finding]]  # maps scene indices to their fi
 
 
 def proves(given: float, other: float, points: int) -> bool:
-    """Tests conditions 1 and 2 of the module docstring.
+    """Returns whether the labels fit badly as given, but well under another interpretation.
 
-    given, other: the fractions of `points` that fit the labels as given and in another reading.
+    given, other: the inlier fractions in the two cases.
+    points: the number of labelled points tested, which must be at least POINTS.
     """
     return bool(points >= POINTS and given < BAD and other >= GOOD)
 
@@ -79,8 +80,9 @@ def guard(name: str, examine: Callable[..., Finding], *arguments: object) -> Fin
 def pooled(whole: Finding, singles: list[Finding]) -> list[Finding]:
     """Combines a joint finding for several scenes (`whole`) with the per-scene ones (`singles`).
 
-    The joint measurement detects smaller faults. Its fault is assigned to every scene, unless it is
-    unproven and at least a quarter of the scenes have faults of their own that can explain it.
+    The joint measurement detects smaller faults, so its fault is normally assigned to every scene.
+    The per-scene findings are kept instead if the joint fault is unproven and at least a quarter of
+    the scenes have individual faults, which may explain it.
     """
     bad = sum(bool(single.fault) for single in singles)
     if whole.proven or whole.error or (whole.fault and 4 * bad < len(singles)):
@@ -114,7 +116,7 @@ def extent(checked: int, count: int) -> str:
 
 
 def are_alike(one: Finding, other: Finding) -> bool:
-    """Whether two scenes have the same fault and remedy. Fitted numbers may differ by a tenth."""
+    """Whether two findings have the same fault and remedy. Their numbers may differ by 10 %."""
     texts = [one.describe(), other.describe()]
     if NUMBER.sub("", texts[0]) != NUMBER.sub("", texts[1]):
         return False
@@ -137,7 +139,11 @@ def groups(findings: Iterable[Finding]) -> list[list[Finding]]:
 
 
 def proof(findings: Collection[Finding]) -> list[Finding]:
-    """Condition 3: the findings that prove a fault of the whole set; empty if there is no proof."""
+    """Returns the findings with the most common fault if they prove it for the whole set, else [].
+
+    That takes the fraction MOST of the scenes with evidence, and at least half of all scenes. At
+    least half of the returned findings must also be `proven` individually.
+    """
     alike = next(iter(groups(findings)), [])
     with_evidence = sum(bool(it.fault) or not math.isnan(it.fit) for it in findings)
     is_general = len(alike) >= MOST * with_evidence and 2 * len(alike) >= len(findings)
@@ -165,7 +171,7 @@ def decide(findings: Collection[Finding], way_out: str) -> list[str]:
 
 
 def after_converting(findings: Collection[Finding]) -> list[str]:
-    """Like `decide`, for `convert`, which has already written its output.
+    """Reports the findings of the data check after `convert` has written its output.
 
     Returns [error message] if a fault is proven. Otherwise prints the warnings and returns [].
     """

@@ -35,7 +35,7 @@ def visit(seed: int, position: int, attempt: int) -> Iterator[list[Item]]:
 
 
 def repeat(position: int) -> None:
-    """Seeds the rest of this visit as for `position`, so that it repeats that position's sample."""
+    """Seeds the rest of the current sample as if it were at `position`, to repeat that sample."""
     current = _current.get()
     if current:
         _current.set(current._replace(position=int(position)))

@@ -20,7 +20,10 @@ _OTHER_NAMES = {
 
 
 def misnamed_keys(item: Item, keys: Collection[str]) -> Iterator[str]:
-    """Yields a warning for each extra key that resembles one of `keys` that the item lacks."""
+    """Yields a warning for each extra key of `item` that looks like a misnamed built-in key.
+
+    keys: the built-in keys that the trainer reads.
+    """
     for key in item.forms or ():
         if key in keys or key in item.understood:
             continue

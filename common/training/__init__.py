@@ -1,3 +1,3 @@
-"""Helpers for a training run: compiling, replay, and the checks and lines for its log.
-It may import every other subfolder except sets/.
+"""Helpers for a training run: torch.compile, replay data, consistency checks and log lines.
+It may import every other subfolder of common/ except sets/.
 """

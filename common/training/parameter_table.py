@@ -18,7 +18,7 @@ _UNUSED += ("cnet.down", "cnet.norm")
 def describe_parts(model: nn.Module, optimizer: Optimizer, parts: Parts, steps: int) -> list[str]:
     """Returns the lines of the table, with one row per part of the model.
 
-    A part gets several rows if its parameters differ in origin or learning rate.
+    A part gets several rows if it has several learning rates or sources of initial weights.
     """
     rates: dict[Tensor, str] = {}
     for group in optimizer.param_groups:

@@ -1,9 +1,9 @@
 """Checks that all ranks run the same experiment: code, options, data and initial weights.
 
-Only command-line and config values are compared, so a program may derive others from the rank.
-Paths and the options in `_MAY_DIFFER` may differ. Of the data, the names and the order of the
-samples are compared, not their content. Initial weights may differ by rounding, and entirely with
-per-rank seeds.
+Options are compared as given on the command line and in config files, so a program may afterwards
+derive others from the rank. Paths and the options in `_MAY_DIFFER` may differ. For the data, the
+names and order of the samples are compared, not their content. Initial weights may differ by
+rounding error. If the ranks have different seeds, only the weights' shapes are compared.
 
 Each rank describes its setup in a dict, its "notes". The ranks first exchange only a digest of it.
 If the digests differ, they exchange the full notes to find the cause. All ranks must call these
@@ -70,7 +70,10 @@ def compare_inputs(
     sets: Mapping[str, Names],
     weights: Mapping[str, Tensor],
 ) -> None:
-    """Compares the data and weights of all ranks; only the weights' shapes if the seeds differ."""
+    """Raises ValueError if the ranks differ in data or initial weights.
+
+    For ranks with different seeds, only the shapes of the weights are compared.
+    """
     if dist.world_size() == 1:
         return
     whole = {name: value for name, value in weights.items() if _is_whole(value)}
@@ -114,7 +117,10 @@ def _has_launch(workspace: Path, launch: dict[str, Any]) -> bool:
 
 
 def _exchange(notes: dict[str, Any]) -> tuple[list[str], list[tuple[_Rank, _Rank]]]:
-    """Returns each rank's host name, and a pair (rank 0, other rank) per differing set of notes."""
+    """Gathers `notes`, this rank's description of its setup, and finds the ranks that differ.
+
+    Returns each rank's host name, and a pair (rank 0, other rank) for each distinct deviation.
+    """
     digest = hashlib.sha256(json.dumps(notes, sort_keys=True).encode()).hexdigest()
     answers = dist.gather((socket.gethostname(), digest))
     for number, answer in enumerate(answers):
@@ -155,7 +161,7 @@ def _compare_code(first: _Rank, other: _Rank) -> None:
 
 
 def _compare_data_code(first: _Rank, other: _Rank) -> None:
-    """Raises ValueError if each rank has a data set source file that the other one lacks.
+    """Raises ValueError if both ranks have a data set source file that the other one lacks.
 
     Files are matched by content, as their names may differ. Extra files on only one rank are fine,
     as that rank may have imported more so far.

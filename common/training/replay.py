@@ -1,4 +1,4 @@
-"""Replay against forgetting: data like that on which the initial weights were trained.
+"""Replay data, which resembles the initial weights' training data and counters forgetting.
 
 A run can validate on such data alongside the new data (`val.keep`), and mix some of it into the
 training batches (`data.replay`).
@@ -59,7 +59,10 @@ def with_replay(
 def with_named_replay(
     dataset: Any, cfg: Any, log: Logger, system: str, options: str, open_other: Open
 ) -> Callable[..., dict]:
-    """Like `with_replay`, but uses `named` to label each sample's "set" as "own" or "replay"."""
+    """Returns `dataset.read` with replay data mixed in, as `with_replay` does.
+
+    Each sample also gets the keys "path" and "set" ("own" or "replay"), for the log.
+    """
 
     def open_named(folder: Path, generated: bool) -> SimpleNamespace:
         return SimpleNamespace(read=named(open_other(folder, generated), "replay"))
@@ -84,7 +87,10 @@ def named(dataset: Any, set_name: str = "") -> Callable[..., dict]:
 
 
 def reference_set(cfg: Any, log: Logger, system: str, options: str, open_set: Open) -> Any:
-    """Returns the reference samples that `val.keep` selects, or None. options: see with_replay."""
+    """Opens the reference set (`val.keep`), on which forgetting is measured. None if there is none.
+
+    options: the arguments for `python -m synth SYSTEM`, used if the set is generated.
+    """
     source = cfg.val.keep
     if source == "auto":
         source = "generated" if "small" in (cfg.init, cfg.get("init_section")) else "off"
@@ -97,8 +103,9 @@ def reference_set(cfg: Any, log: Logger, system: str, options: str, open_set: Op
 def _find(
     source: str, in_workspace: Path, log: Logger, purpose: str, system: str, options: str
 ) -> Path | None:
-    """Like `folder_of`, but keeps generated scenes in the user's cache folder.
+    """Returns the data folder for `source`, which is a path or "generated".
 
+    Scenes are generated on first use, in the user's cache folder; without `synth`, returns None.
     A workspace of version 0.11 or earlier keeps using its own scenes, in `in_workspace`.
     """
     if source != "generated" or (in_workspace / "done").exists() or not util.find_spec(SYNTH):
@@ -121,9 +128,9 @@ def _find(
 
 
 def _used_before(record: Path, log: Logger, purpose: str, options: str) -> str | None:
-    """Returns the name of the cache folder that this workspace used before, or None.
+    """Returns the name of the cached scene folder that this workspace used before, or None.
 
-    Version 0.12 wrote no `record` file, so log.txt is the fallback.
+    record: the JSON file that stores it. Version 0.12 wrote none, so log.txt is the fallback.
     """
     with suppress(OSError, ValueError):
         return json.loads(record.read_text(encoding="utf-8")).get(options)
@@ -146,9 +153,9 @@ def _digest(options: str) -> str:
 def folder_of(
     source: str, folder: Path, log: Logger, purpose: str, system: str, options: str
 ) -> Path | None:
-    """Returns the data folder for `source`, the value of an option.
+    """Returns the data folder for `source`, which is a path or "generated".
 
-    For "generated", that is `folder`, into which `synth` writes the scenes on first use. Returns
+    For "generated", returns `folder`, into which `synth` writes the scenes on first use. Returns
     None if `synth` is needed but missing.
     """
     if source != "generated":

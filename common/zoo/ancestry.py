@@ -1,7 +1,7 @@
-"""Detects which included model a set of weights was fine-tuned from.
+"""Detects which of the project's included models a set of weights was fine-tuned from.
 
-Fine-tuning leaves nearly every tensor strongly correlated with its initial value. The test uses
-only these values, so it also works for copies, conversions, and weights from plain.py or from
+Fine-tuning leaves nearly every tensor strongly correlated with its initial value. The test compares
+only tensor values, so it also works for copies, conversions, and weights from plain.py or from
 earlier versions.
 """
 

@@ -1,9 +1,10 @@
 """The model card, README.md, of a folder that is to be uploaded to Hugging Face.
 
-It lists the scores, all ancestor weights, and settings for the official code. For runs of plain.py,
-keep the initial weights at their original path. The licence of third-party weights is read from the
-README.md beside them, which `hf download` fetches; LICENSE has the texts. An edited card is never
-replaced. No file of the folder contains a local path, and .written/ need not be uploaded.
+It lists the scores, all weights that the model derives from, and settings for the official code.
+To trace a run of plain.py, its initial weights must still be at their original path. The licence of
+third-party weights is read from the README.md beside them, which `hf download` fetches. The licence
+texts are written to the folder's LICENSE file. An edited card is never replaced. No file of the
+folder contains a local path, and .written/ need not be uploaded.
 """
 
 from collections.abc import Sequence
@@ -79,7 +80,7 @@ def code(language: str, *lines: str) -> str:
 
 
 def licence_line(origins: Sequence[Origin]) -> str:
-    """Returns a summary of the licence terms that `origins` impose on the weights."""
+    """Returns a summary of the licence terms inherited from the ancestor weights, `origins`."""
     named = [origin["license"] for origin in origins if "license" in origin]
     if not named:
         return "No licence has been chosen. The initial weights impose none, so the author decides."

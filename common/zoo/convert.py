@@ -29,10 +29,11 @@ def parse(
     """Parses the arguments of a tools/convert.py. With --lora_only, writes the adapter and exits.
 
     file_of: resolves names such as `small` to weights.
-    is_folder: any output may be a folder, so the calling script checks the output itself.
+    is_folder: True if the output may always be a folder. The calling script must then check it.
 
-    Adds two attributes to the result: `to_folder`, whether the output ends in a slash or is an
-    existing folder; and, unless `is_folder`, `provenance` (see `provenance_of`).
+    Adds two attributes to the result:
+    to_folder: whether the output ends in a slash or is an existing folder.
+    provenance: the weights' ancestors, licences and scores. Not set if `is_folder`.
     """
     options = parser(doc)
     add = options.add_argument
@@ -63,7 +64,10 @@ def parse(
 def provenance_of(
     args: argparse.Namespace, file_of: Callable[[str], str | Path]
 ) -> provenance.Provenance:
-    """Returns the output's provenance. Weights on Hugging Face must already be downloaded."""
+    """Returns the ancestors, licences and scores of the weights that are being exported.
+
+    Weights on Hugging Face must already be downloaded.
+    """
     found = provenance.of_weights(args.input, file_of)
     if args.lora and not args.lora_only:
         factors = provenance.of_weights(find_weights(args.lora), file_of)
@@ -88,9 +92,10 @@ def read(args: argparse.Namespace) -> tuple[dict[str, Tensor], dict]:
 
 @contextmanager
 def writing(args: argparse.Namespace, name: str, *others: str) -> Iterator[Path]:
-    """Yields the path to write the weights to: `--output`, or the file `name` for a folder output.
+    """Yields the path to write the weights to.
 
-    others: the other files that the block writes next to the weights.
+    This is `--output`. If that is a folder, the weights go to the file `name` in it.
+    others: the other files that the caller writes next to the weights.
     """
     if not args.to_folder:
         yield args.output
@@ -109,7 +114,10 @@ def writing(args: argparse.Namespace, name: str, *others: str) -> Iterator[Path]
 
 
 def save(path: Path, weights: dict[str, Tensor], metadata: dict, content: dict) -> None:
-    """Saves `weights` and `metadata` if `path` ends in .safetensors, or else pickles `content`."""
+    """Saves a model as .safetensors or with `torch.save`, depending on the suffix of `path`.
+
+    A .safetensors file stores `weights` and `metadata`. Any other file stores `content`.
+    """
     if path.suffix == ".safetensors":
         # Clone: safetensors rejects shared tensors, and some norm layers have two names
         tensors = {name: value.contiguous().clone() for name, value in weights.items()}
@@ -122,7 +130,7 @@ def save(path: Path, weights: dict[str, Tensor], metadata: dict, content: dict) 
 def refuse_run(folder: Path) -> None:
     """Raises ValueError if `folder` holds a run's checkpoints.
 
-    Passing that folder as weights must keep loading those checkpoints, not an export.
+    An export in that folder would be loaded instead of the run's checkpoints.
     """
     if find_checkpoint(folder) or find_best(folder):
         raise ValueError(f"{folder} contains a run's checkpoints: choose another folder")
@@ -131,8 +139,10 @@ def refuse_run(folder: Path) -> None:
 def finish(
     args: argparse.Namespace, system: card.System, loading: str, notes: Sequence[str]
 ) -> None:
-    """Print the notes on the official code. In a folder, write the model card and the licence
-    texts of the initial weights. loading: see `card.text`.
+    """Ends an export: prints the `notes` on using the weights with the official code.
+
+    If the output is a folder, also writes the model card and the initial weights' licence texts.
+    loading: a Markdown block for the card that shows how the official code loads the weights.
     """
     for line in notes:
         print(line)
@@ -156,7 +166,10 @@ def finish(
 
 
 def warn_if_unchanged(args: argparse.Namespace) -> None:
-    """Warns if the exported weights are a run's step 0, which stays best if nothing improves."""
+    """Warns if the exported weights are a run's initial weights (step 0).
+
+    A run keeps these as its best weights if training brings no improvement.
+    """
     if provenance.is_unchanged(args.provenance):
         fault = f"{args.output} contains the run's initial weights (step 0), unchanged by training"
         print(f"WARNING: {fault}: train again, or export a later step with -i RUN:STEP")
@@ -180,7 +193,10 @@ def _write_text(path: Path, name: str, text: str) -> None:
 
 
 def changed_config(path: Path) -> dict:
-    """Returns the model arguments stored in a LoRA adapter that adds new layers; else {}."""
+    """Returns the model arguments stored in the LoRA adapter at `path`, or {} if it has none.
+
+    Only adapters that add new layers store them.
+    """
     return read_tensors(find_weights(path))[1]["config"].get("model", {})
 
 

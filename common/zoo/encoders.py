@@ -3,8 +3,8 @@
 DINOv2 weights may be a Hugging Face name, a `transformers` folder, or a file from the original
 repository or timm. The tensor shapes determine the architecture, and moge's `intermediate_layers`
 are spread evenly over the blocks. The number of heads comes from the config.json next to the
-weights. Without that file it is the width / 64, unless the training config sets both the width and
-the number of heads under `model`.
+weights. Without that file it is the width / 64. To override this default, set both the width and
+the number of heads under `model` in the training config.
 
 timm adds DINOv3, EVA-02, and the image towers of CLIP and SigLIP. Pass `timm/NAME`, a folder with
 timm's config.json, or a file together with `model.encoder=timm/NAME` (in MoGe-2,
@@ -68,8 +68,9 @@ def dinov2_sizes(
 ) -> dict[str, Any]:
     """Returns the `DINOv2` constructor arguments that match the weights `name`.
 
-    Tensor shapes do not reveal the number of heads. It comes from config.json, else from the user's
-    `heads_of` ({width: heads}), else it is width / HEAD_WIDTH as in the published models.
+    Tensor shapes do not reveal the number of heads. In order of preference, it comes from
+    config.json, from the user's `heads_of` ({width: heads}), or from width / HEAD_WIDTH as in the
+    published models.
     """
     weights = published_names(read_weights(name)[0])
     gated = "blocks.0.mlp.w12.weight" in weights
@@ -104,7 +105,7 @@ def dinov2_sizes(
 
 
 def load_encoder(encoder: Any, name: str | Path) -> None:
-    """Load weights into a `DINOv2` or a `TimmViT` of a folder's nets/."""
+    """Loads the weights `name` into `encoder`, a `DINOv2` or a `TimmViT`."""
     if not hasattr(encoder, "vit"):
         weights = published_names(read_weights(name)[0])
         fit_weights(encoder, weights, allow=["mask_token"], origin=str(name))

@@ -61,7 +61,7 @@ def find_best(run: Path) -> Path | None:
 
 
 def scores_of(best: Path) -> dict[str, dict]:
-    """{step: scores} of the run that has written a best.pt; {} where they are unknown."""
+    """Returns {step: validation scores} of the run that wrote the file `best`; {} if unknown."""
     try:
         text = (best.absolute().parents[1] / "progress.json").read_text(encoding="utf-8")
         return dict(json.loads(text)["scores"])

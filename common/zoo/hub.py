@@ -37,7 +37,10 @@ class Network(NamedTuple):
 
 
 def source_of(name: str | Path, small: Path, networks: Sequence[Network]) -> str | Path:
-    """Resolves `small`, `base` and published networks' short names. Other names pass through."""
+    """Resolves a short name (`small`, `base`, a published network) to a path or Hugging Face name.
+
+    Any other name is returned unchanged.
+    """
     base = small.with_name("base.safetensors")
     if name == "small":
         return small
@@ -125,7 +128,7 @@ def download(name: str | Path, files: Sequence[str] = FILES) -> Path:
 
 
 def find_cached(name: str, files: Sequence[str] = ALL_FILES) -> Path | None:
-    """What `download` would return, if it is in the cache already."""
+    """Returns the file for `name` in the local Hugging Face cache, or None. Downloads nothing."""
     from huggingface_hub import try_to_load_from_cache  # slow import: half a second
 
     found = NAME.fullmatch(name)

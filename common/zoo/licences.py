@@ -1,4 +1,4 @@
-"""The licences of published weights, by the identifiers of Hugging Face's model cards."""
+"""Looks up and ranks the licences of published weights. Uses Hugging Face's licence identifiers."""
 
 import os
 import re
@@ -66,7 +66,7 @@ FOUNDATION_STEREO: Origin = {
 
 
 def published(repo: str) -> Origin | None:
-    """Returns the Origin of a Hugging Face repository in `_PUBLISHED`, or None if not listed."""
+    """Returns the name and licence of a known Hugging Face repository; None for any other."""
     for pattern, terms in _PUBLISHED.items():
         if fnmatchcase(repo.lower(), pattern.lower()):
             return {"name": repo, "repo": repo} | terms
@@ -87,10 +87,11 @@ def of_folder(folder: Path) -> Origin:
 
 
 def of_card(path: Path) -> Origin:
-    """Returns the licence FIELDS of a model card, and as TEXT the licence files next to it.
+    """Returns the licence terms in the model card at `path`; {} if there is no card.
 
-    Returns {} if there is no card. The licence is UNKNOWN if the card is unreadable or names none,
-    and the strictest one if it names several.
+    The result has the card's licence FIELDS, and under TEXT the licence files next to the card.
+    If the card is unreadable or names no licence, the licence is UNKNOWN. If it names several, the
+    strictest one is used.
     """
     metadata = _metadata(path)
     if metadata is None:
@@ -130,9 +131,9 @@ def text_in(folder: Path, linked: str = "") -> str:
 
 
 def _their_text(folder: Path, linked: str = "") -> str:
-    """Like `text_in`, without the standard texts that `text_of` added.
+    """Returns the text of the licence files in `folder`, without our standard MIT and Apache texts.
 
-    The ancestors' origins add those again, so they would otherwise be duplicated.
+    `text_of` adds those to every export that needs them, so they would otherwise appear twice.
     """
     text = text_in(folder, linked)
     for licence in _COPIED:
@@ -147,7 +148,7 @@ def _copy_of(licence: str) -> str:
 
 
 def text_of(origins: Sequence[Origin]) -> str:
-    """All licence texts of the origins, each once."""
+    """Joins the licence texts of the ancestor weights, `origins`, without duplicates."""
     texts = list(dict.fromkeys(origin[TEXT] for origin in origins if TEXT in origin))
     texts = [it for it in texts if sum(it in other for other in texts) == 1]
     for licence, name in _COPIED.items():
@@ -158,14 +159,17 @@ def text_of(origins: Sequence[Origin]) -> str:
 
 
 def without_text(origins: Sequence[Origin]) -> list[Origin]:
-    """Returns the origins that have a custom licence ("other") whose text is missing."""
+    """Returns the ancestor weights that have a custom licence ("other") but no licence text."""
     found = {title(origin) for origin in origins if TEXT in origin}
     custom = {title(origin): origin for origin in origins if origin.get("license") == "other"}
     return [origin for name, origin in custom.items() if name not in found]
 
 
 def strictest(origins: Sequence[Origin]) -> Origin:
-    """The FIELDS of the most restrictive licence; UNKNOWN where there is none."""
+    """Returns the model card fields of the most restrictive licence in `origins`.
+
+    The licence is UNKNOWN if no entry has one.
+    """
     licensed = [origin for origin in origins if "license" in origin] or [{"license": UNKNOWN}]
     found = max(licensed, key=lambda origin: _rank(origin["license"]))
     link = {"license_link": FILE} if found["license"] == "other" and TEXT in found else {}

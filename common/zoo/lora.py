@@ -92,10 +92,11 @@ def _matching(model: nn.Module, layers: Sequence[str]) -> dict[str, nn.Linear]:
 def frozen_layers(
     model: nn.Module, layers: Sequence[str], training: dict, warn: Callable[[str], None]
 ) -> list[nn.Module]:
-    """Returns the matching layers that must stay frozen, to pass as `unused` to `add_lora`.
+    """Returns the already frozen linear layers among `layers`, whose LoRA factors must not train.
 
-    training: `Saved.training` of a resumed run, else {}. Versions up to 0.10 also trained the
-    factors of frozen layers, and resuming such a run keeps training them.
+    Pass the result to `add_lora` as `unused`.
+    training: the saved training state of a resumed run, else {}. Runs started by version 0.10 or
+    earlier also trained the factors of frozen layers, and keep doing so when resumed.
     """
     found = _matching(model, layers)
     frozen = {name: linear for name, linear in found.items() if not linear.weight.requires_grad}

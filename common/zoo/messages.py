@@ -34,9 +34,10 @@ def tell_weights(name: str | Path) -> None:
 def advise(
     name: str | Path, quality: dict[str, str], network: hub.Network, refined: bool | None = None
 ) -> None:
-    """Prints a footer that names the weights behind the results.
+    """Prints which weights produced the results, at the end of an inference run.
 
-    For an included model, also prints its `quality` and the command to use the published `network`.
+    For a model included with this project, also prints its `quality` and the command that uses the
+    published `network` instead.
     refined: whether the results were refined with OpenCV; None if the system has no refinement.
     """
     if not dist.is_main():

@@ -56,7 +56,7 @@ def origins_of(model: nn.Module) -> Origins:
 def new_parameters(model: nn.Module, saved: _Checkpoint | None) -> list[str]:
     """Returns the trainable parameters that the initial weights lack; [] if nothing was loaded.
 
-    For a resumed run (`saved`), returns the parameters that the run passed to `train_whole`.
+    For a resumed run (`saved`), returns the list of new parameters stored in its checkpoint.
     """
     if saved:
         return saved.about.get("trained_whole", [])
@@ -66,7 +66,10 @@ def new_parameters(model: nn.Module, saved: _Checkpoint | None) -> list[str]:
 
 
 def train_whole(model: nn.Module, names: Sequence[str]) -> None:
-    """Unfreeze new parameters. Checkpoints list them, for resuming and for `--lora_only`."""
+    """Unfreezes the newly added parameters `names`, so that they train in full.
+
+    Their names are stored in checkpoints, for resuming and for `--lora_only`.
+    """
     origins = origins_of(model)
     origins.trained_whole = sorted({*origins.trained_whole, *names})
     for name in names:
@@ -81,7 +84,10 @@ def start_lora(
     unused: Sequence[nn.Module] = (),
     batch_statistics: bool = False,
 ) -> None:
-    """Calls `add_lora` as set in `cfg`. New parameters are untrained, so they train in full."""
+    """Freezes `model` and adds LoRA factors of rank `cfg.lora` to the layers `cfg.lora_layers`.
+
+    Parameters that the initial weights lack stay trainable.
+    """
     new = new_parameters(model, saved)
     _, *warnings = add_lora(model, cfg.lora, cfg.lora_layers, unused, batch_statistics).splitlines()
     train_whole(model, new)

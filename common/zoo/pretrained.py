@@ -47,7 +47,7 @@ def encoder_weights() -> dict[str, Tensor]:
 
 
 def published_names(weights: dict[str, Tensor]) -> dict[str, Tensor]:
-    """Renames encoder weights from any format in ENCODER_NAMES to the published names."""
+    """Renames DINOv2 weights from `transformers`, timm or training format to the official names."""
     renamed = {}
     for name, value in weights.items():
         for pattern, published in ENCODER_NAMES.items():
@@ -109,7 +109,10 @@ def included(folder: Path) -> str:
 
 
 def fitting(model: nn.Module, weights: dict[str, Tensor], origin: object) -> dict[str, object]:
-    """{name: origin} of the model's parameters that `weights` has in the right shape."""
+    """Returns {name: `origin`} for each parameter that `weights` contains with the right shape.
+
+    origin: where `weights` were loaded from.
+    """
     shapes = {name: value.shape for name, value in weights.items()}
     return {name: origin for name, own in model.named_parameters() if shapes.get(name) == own.shape}
 
@@ -120,7 +123,7 @@ def fitting(model: nn.Module, weights: dict[str, Tensor], origin: object) -> dic
 def start_lines(
     model: nn.Module, parts: dict[str, str | tuple[str, ...]], origins: dict[str, object]
 ) -> list[str]:
-    """A log line for each main part of a network that says where its start weights came from.
+    """Returns one log line per main part of a network, naming the source of its initial weights.
 
     parts: {title: prefixes of its parameters' names}; the first part that matches counts.
     origins: {name of a parameter or module: where it was loaded from}; all others are random.

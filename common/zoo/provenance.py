@@ -1,6 +1,6 @@
 """Where weights come from, under which licences, and how they scored.
 
-Files store it under the key "provenance", so that it outlives the folders of earlier runs:
+Weight files store this under the key "provenance", so it survives if earlier runs are deleted:
 
     "origins"    the run's initial weights, followed by their ancestors: see licences.py
     "scores"     in converted files, the validation scores of these weights: see `_scores`
@@ -60,7 +60,7 @@ def of_new_run(
 
 
 def of_weights(name: str | Path, locate: _Locate) -> Provenance:
-    """Returns the provenance for a converted copy of the weights `name`; {} if nothing is known."""
+    """Returns the provenance to store in an export of the weights `name`; {} if it is unknown."""
     origins = _trace(str(name), locate)
     if origins[0] == _LOCAL:
         origins = origins[1:]
@@ -89,7 +89,10 @@ def origins_in(provenance: Provenance) -> list[Origin]:
 
 
 def is_unchanged(provenance: Provenance) -> bool:
-    """Whether the weights are a run's step 0, which it keeps as its best if nothing improves."""
+    """Whether the weights are a run's initial weights (step 0).
+
+    A run keeps these as its best weights if training brings no improvement.
+    """
     return provenance.get("scores", {}).get("step") == 0
 
 
@@ -107,9 +110,10 @@ def _unique(origins: Sequence[Origin]) -> list[Origin]:
 
 
 def _trace(name: str, locate: _Locate, before: float = math.inf) -> list[Origin]:
-    """Returns the Origin of the weights `name`, followed by their ancestors. Downloads nothing.
+    """Returns the name and licence of the weights `name`, then of each ancestor. Downloads nothing.
 
-    before: a timestamp. A file modified at or after it cannot be the one meant, and is not traced.
+    before: the time by which the weights existed. A file modified at or after it has been replaced
+    since, and its origin counts as unknown.
     """
     try:
         return _look_up(locate(name), locate, before)
@@ -161,7 +165,10 @@ def _text_for(file: Path | None) -> Origin:
 
 
 def _file_of(name: str | Path) -> Path | None:
-    """Returns the local or cached Hugging Face file for `name`; for a pipeline, the UNet's file."""
+    """Returns the weights file for `name`, local or in the Hugging Face cache; None if missing.
+
+    For a diffusion pipeline, this is the UNet's file.
+    """
     if hub.is_name(name):
         return hub.find_cached(str(name), [*hub.ALL_FILES, *_UNETS])
     with suppress(OSError, ValueError):
@@ -181,7 +188,10 @@ def _repo_of(source: str | Path, file: Path | None) -> str | None:
 
 
 def _included(path: Path, locate: _Locate) -> list[Origin]:
-    """Returns the origins of an included model (or a copy) and its published encoder; else []."""
+    """If `path` is an included model or a copy of one, returns its name and licence; else [].
+
+    If the model has a published encoder, a second entry describes that encoder.
+    """
     small = Path(locate("small"))
     folder = small.parent
     if not small.is_file():
@@ -202,10 +212,10 @@ def _included(path: Path, locate: _Locate) -> list[Origin]:
 
 
 def _of_unrecorded_run(file: Path, about: dict[str, Any], locate: _Locate) -> list[Origin]:
-    """Traces the origins of a run from plain.py or a version up to 0.11, which store no provenance.
+    """Returns the ancestors of weights from plain.py or from version 0.11 or earlier.
 
-    Such a run stores only the names of its initial weights. If a named file is newer than `file`,
-    it has been replaced since, and its origin counts as unknown.
+    These runs store no provenance, only the names of their initial weights. If a named file is
+    newer than `file`, it has been replaced since, and its origin counts as unknown.
     """
     recipe = about.get("recipe")
     if isinstance(recipe, dict):
@@ -221,7 +231,10 @@ def _of_unrecorded_run(file: Path, about: dict[str, Any], locate: _Locate) -> li
 
 
 def _given_weights(file: Path) -> dict[str, Any]:
-    """{option: value} of `Record.weights`, for a file in a run's checkpoint/ or pipeline/."""
+    """Returns {option: value} of the options that selected a run's initial weights, such as `init`.
+
+    file: a weights file in the run's checkpoint/ or pipeline/ folder. Returns {} for other files.
+    """
     folder = file.parent
     if folder.match("pipeline/unet"):
         folder = folder.parent.with_name("checkpoint")
@@ -246,7 +259,7 @@ def _about(file: Path) -> dict[str, Any]:
 
 
 def _stored(about: dict[str, Any]) -> Provenance:
-    """Returns the provenance in `about`; {} if it is missing or in another program's format."""
+    """Returns the provenance in a file's metadata `about`; {} if missing or in a foreign format."""
     with suppress(KeyError, TypeError, AttributeError):
         stored = about["provenance"]
         origins = stored.get("origins", [])
@@ -295,7 +308,11 @@ def _scores(file: Path) -> dict[str, Any]:
 
 
 def _as_inferred(compared: dict[str, Any], inference: dict[str, Any]) -> tuple[dict[str, Any], str]:
-    """Returns (final evaluation scores under the `inference` settings, those settings as text)."""
+    """Returns the scores of the run's final evaluation, and a text that describes its settings.
+
+    compared: that evaluation's results, from progress.json.
+    inference: the stored inference settings. They select the scores with or without refinement.
+    """
     way = "refined" if inference.get("refine") and "refined" in compared["best"] else "alone"
     scores = {"now": _measures(compared["best"][way]), "before": _measures(compared["before"][way])}
     scores["samples"] = compared["samples"]

@@ -1,6 +1,6 @@
-"""`Clip`, a whole clip before augmentation, and its conversion from an item of FILE.py:NAME.
+"""Defines `Clip`, a whole clip before augmentation, and reads clips from a class FILE.py:NAME.
 
-An item is a dict of arrays or tensors. T frames and N points may differ between items.
+Each item of the class is a dict of arrays or tensors. T (frames) and N (points) may vary by item.
 
     video          (T, H, W, 3) RGB in 0..255
     tracks         (T, N, 2) x and y in pixels, with pixel centres at whole numbers; NaN: unknown
@@ -36,7 +36,7 @@ _OFTEN_MISNAMED = ("valid_mask", "pixel_center")
 
 
 class Clip(NamedTuple):
-    """P points in T frames."""
+    """A video clip of T frames with the tracks of P points."""
 
     where: str | Path  # identifies the clip in error messages
     coords: np.ndarray  # (P, T, 2) float32 pixels (x, y), with pixel centres at half-integers
@@ -46,7 +46,10 @@ class Clip(NamedTuple):
     further: Mapping[str, tuple[_Axes, Any]] = {}  # extra keys: {key: (leading axes, value)}
 
     def select(self, frames: slice, points: np.ndarray, padding: int = 0) -> dict[str, Any]:
-        """Returns the extra keys at `frames` and `points`, with `padding` zero points appended."""
+        """Indexes the user's extra arrays by `frames` and `points`, and returns them by key.
+
+        padding: the number of all-zero points to append to each per-point array.
+        """
         selected = {}
         for key, (axes, value) in self.further.items():
             if "T" in axes:
@@ -86,7 +89,7 @@ class ClassClips:
         return self.items.where(int(name))
 
     def open(self, name: str) -> Clip:
-        """Reads a clip. Raises ValueError, naming class, index and key, if the item is invalid."""
+        """Reads a clip. If it is invalid, raises ValueError with the class, index and key."""
         item = self.items.item(int(name))
         video = item.image("video", ("T",), self.channels)
         tracks = item.array("tracks", ("T", "N", 2), np.float32)

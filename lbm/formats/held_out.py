@@ -64,7 +64,7 @@ def with_held_out(sets: RunData, held_out: str | None) -> RunData:
 
 
 def opened_videos(root: str, dataset: str, option: str = "val.root") -> Opened:
-    """Returns the `RunData` entry for the validation videos at `root`."""
+    """Describes the validation videos at `root` as an `Opened` data set, for `RunData`."""
     clips = open_clips(root, dataset)
     if clips is not None:
         return opened_clips(option, clips)
@@ -110,10 +110,11 @@ def video_names(root: str, dataset: str) -> Sequence[str]:
 def rank_share(
     root: str, dataset: str, query_mode: str, limit: int | None, channels: int = 3
 ) -> tuple[int, _Samples]:
-    """Returns this rank's share of the first `limit` videos: (first index, (name, sample) pairs).
+    """Splits the first `limit` videos across ranks, and returns this rank's part.
 
-    Samples are as in `readers.tapvid`, plus the extra keys of a user's class. All ranks must call
-    this with the same arguments.
+    Returns the index of this rank's first video and an iterator of (name, sample). Samples are as
+    in `readers.tapvid`, plus the extra keys of a user's class. All ranks must call this with the
+    same arguments.
     """
     rank, world = dist.rank(), dist.world_size()
     clips = open_clips(root, dataset, channels)
@@ -125,7 +126,7 @@ def rank_share(
 
 
 def wait_for(root: str) -> None:
-    """Wait a while for files that have disappeared, see `storage.wait_for`."""
+    """Waits a limited time for `root` to reappear if it is missing, as on a flaky network disk."""
     if not is_class(root):
         storage.wait_for(root)
 

@@ -12,9 +12,10 @@ ARRAYS = ("frames.npy", "frames.jpg.npz")  # the prepared frames: lossless, and 
 
 
 def first_images(root: Path, names: Iterable[str]) -> Iterator[Image | None]:
-    """Yields the first frame of each named clip: its file, or its stored ID for a prepared clip.
+    """Yields the path of each named clip's first frame, or its stored image ID if it is prepared.
 
-    Yields None for a copy that an earlier version prepared and whose original frames are gone.
+    Earlier versions of `prepare` stored no IDs. For such clips, yields None if the original frames
+    are gone.
     """
     stored_id = load_ids(root)
     for name in names:

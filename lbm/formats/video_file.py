@@ -33,7 +33,7 @@ _AFTER_FRAMES = pickle.TUPLE + pickle.BUILD + pickle.SETITEM
 
 
 class Entry(NamedTuple):
-    """The byte offsets of a video in the file, and the contents of its note."""
+    """The byte offsets of a video in the file, and its JSON metadata (the "note"), if any."""
 
     start: int  # offset of the name
     value: int  # offset of the video itself
@@ -85,7 +85,10 @@ def _opcodes(file: BinaryIO) -> Iterator[tuple[str, Any, int]]:
 
 
 def open_entry(file: BinaryIO, entry: Entry) -> BinaryIO:
-    """Returns one video as a complete pickle stream, without its frames if it has a note."""
+    """Returns one video as a complete pickle stream.
+
+    If `entry` has a frame shape, the frames are left out: read them with `StoredFrames`.
+    """
     end = entry.end - len(pickle.SETITEM)
     if not entry.shape:
         file.seek(entry.value)
@@ -105,7 +108,7 @@ def _first_pixel(file: BinaryIO, entry: Entry) -> int:
 
 
 class StoredFrames:
-    """The frames (T, H, W, 3) of a video with a note, read from the open file one at a time."""
+    """Reads a video's frames (T, H, W, 3) from the open file one at a time. Needs `entry.shape`."""
 
     def __init__(self, path: Path, file: BinaryIO, entry: Entry) -> None:
         self.path = path
@@ -126,7 +129,7 @@ class StoredFrames:
 
 
 class _UntilStop(io.RawIOBase):
-    """The bytes of a file up to `end`, followed by STOP."""
+    """A stream of the bytes of `file` up to the offset `end`, followed by pickle's STOP opcode."""
 
     def __init__(self, file: BinaryIO, end: int) -> None:
         self.file = file
@@ -144,7 +147,10 @@ class _UntilStop(io.RawIOBase):
 
 
 def write(path: Path, parts: Iterable[bytes | memoryview]) -> None:
-    """Atomically writes a TAP-Vid file. parts: from `encoded` (new videos) or `copied` (others)."""
+    """Atomically writes a TAP-Vid file.
+
+    parts: the videos' pickle bytes, from `encoded` for new videos and `copied` for existing ones.
+    """
     write_whole(path, chain([_HEADER], parts, [pickle.STOP]))
 
 
@@ -186,7 +192,7 @@ def encoded(
 
 
 def pickled(videos: Iterable[tuple[str, dict]]) -> Iterator[bytes | memoryview]:
-    """Yields the pickle bytes of videos that are already in memory, without adding notes."""
+    """Yields the pickle bytes of videos that are already in memory, without JSON metadata."""
     for name, video in videos:
         yield _without_stop(name, 4)
         yield _without_stop(video, 4)

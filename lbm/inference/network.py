@@ -62,7 +62,8 @@ def open_model(
 ) -> LBM:
     """Loads the model that `args` selects, ready for inference.
 
-    dtype: if given, the weights are rounded to it, and the model must run under that autocast.
+    dtype: if given, the weights are rounded to this dtype. The model must then run under autocast
+    with the same dtype.
     """
     shape = {}
     if args.config:

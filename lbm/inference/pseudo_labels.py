@@ -1,4 +1,4 @@
-"""A teacher's tracks as training data, for `infer.py --labels`."""
+"""Writes predicted tracks as pseudo-labels for training, for `infer.py --labels`."""
 
 from collections.abc import Iterable
 from pathlib import Path

@@ -35,8 +35,9 @@ _Tracked = tuple[np.ndarray, np.ndarray, np.ndarray]  # a frame, points (N, 2), 
 class Results:
     """Writes the output files in --out and --labels.
 
-    The constructor raises if other files would be overwritten or the disk is too full.
-    origin: a digest of the inputs that the tracks are computed from.
+    The constructor raises if it would overwrite files that infer.py did not write, or if the disk
+    is too full.
+    origin: a hash of the inputs that the tracks are computed from.
     """
 
     def __init__(
@@ -68,7 +69,7 @@ class Results:
             video.kept = dict.fromkeys(_shown(video.length))
 
     def draw_tracked(self, tracked: Iterable[tuple[np.ndarray, dict[str, Tensor]]]) -> None:
-        """Write tracks.mp4 and tracks.png while `track_frames` runs."""
+        """Writes tracks.mp4 and tracks.png during tracking, from the output of `track_frames`."""
 
         def fetch(step: tuple[int, tuple[np.ndarray, dict[str, Tensor]]]) -> _Tracked:
             t, (frame, out) = step  # only this thread waits for the GPU
@@ -108,7 +109,8 @@ class Results:
     def write_unfinished(self, found: dict[str, np.ndarray], has_failed: bool = False) -> None:
         """Saves the tracks of the frames that were processed before an interruption.
 
-        has_failed: the tracks contain NaN, so never replace tracks.npz, even an unfinished one.
+        has_failed: whether the tracks contain NaN. If so, an existing tracks.npz is never replaced,
+        even if it is unfinished.
         """
         count = len(found["tracks"])
         if count:
@@ -116,7 +118,10 @@ class Results:
             self._rescue(found | {"unfinished": np.array(True)}, has_failed)
 
     def _rescue(self, found: dict[str, np.ndarray], has_failed: bool = False) -> None:
-        """Writes only the tracks, under another name if tracks.npz holds a finished result."""
+        """Saves only the tracks, after an error or interruption.
+
+        If tracks.npz holds a finished result, they go to tracks_unfinished.npz instead.
+        """
         item = self.item if self._finished_frames() is None else _UNFINISHED
         if has_failed and (self.args.out / "tracks.npz").exists():
             item = _UNFINISHED
@@ -125,7 +130,10 @@ class Results:
         print(unstaged(line), flush=True)
 
     def _finished_frames(self) -> set[str] | None:
-        """Returns the undamaged images' names in a finished tracks.npz; None without that file."""
+        """Returns the names of the undamaged images listed in the existing tracks.npz.
+
+        Returns None if that file is missing, unreadable or unfinished.
+        """
         path = self.args.out / "tracks.npz"
         with suppress(OSError, ValueError), blame(path), np.load(path) as arrays:
             if "unfinished" not in arrays:
@@ -180,7 +188,7 @@ class Results:
 def draw(
     out: Path, video: Video, tracks: np.ndarray, visible: np.ndarray, queries: np.ndarray
 ) -> None:
-    """Write the frames with the tracks drawn on them as a video, and six of them as an image."""
+    """Draws the tracks on the frames. Writes all frames to tracks.mp4, and six to tracks.png."""
     frames = zip(ahead(video), tracks, visible, strict=False)
     _draw_all(out, video, progress(frames, "draw", len(tracks), "frame"), len(tracks), queries)
 
@@ -188,7 +196,10 @@ def draw(
 def _draw_all(
     out: Path, video: Video, frames: Iterable[_Tracked], length: int, queries: np.ndarray
 ) -> None:
-    """Implements `draw` for about `length` frames. One thread draws, and another encodes."""
+    """Writes tracks.mp4 and tracks.png from `frames`, which yields (image, points, visibility).
+
+    length: the approximate number of frames. One thread draws, and another encodes.
+    """
     drawing = Drawing(video.display_size, colours(queries[:, 2]))
     wanted = _shown(length)
 

@@ -17,7 +17,8 @@ from .reversed_video import read_backwards
 class Video:
     """Iterates over the frames (H, W, 3) uint8 RGB of a video file or a folder of images.
 
-    An unreadable image is replaced by the previous one. `but` is a file in the folder to skip.
+    An unreadable image is replaced by the previous one.
+    but: a file to leave out when listing the folder.
     """
 
     def __init__(self, path: Path, limit: int | None = None, but: Path | None = None) -> None:
@@ -71,7 +72,7 @@ class Video:
 
     @cached_property
     def length(self) -> int:
-        """The number of frames, without decoding them. A damaged file has fewer."""
+        """The number of frames, counted without decoding. It is too high for a damaged video."""
         count = self.reader.count() if self.reader else len(self.names or ())
         return min(count, self.limit or count)
 

@@ -24,9 +24,9 @@ from . import _prepared
 
 
 class Converted:
-    """The clips in OUT/kubric and their copies made by `prepare`.
+    """Manages the clips in OUT/kubric, and the copies that `data.py prepare` made of them.
 
-    The constructor checks the outputs of all videos up front.
+    The constructor raises if the clips of any of `videos` cannot be written.
     """
 
     def __init__(
@@ -55,7 +55,10 @@ class Converted:
         return self.source_of[video].name if video in self.source_of else video.name
 
     def job_of(self, video: Path) -> Item:
-        """Returns the `Item` of `video` without its file list, which `Sources` does not need."""
+        """Returns an `Item` (output description) with only the name, source and hash of `video`.
+
+        It has no file list, because `Sources` does not need one.
+        """
         source = self.source_of.get(video)
         return Item(
             self.name_of(video), source=video, job=source.job(source.side) if source else ""
@@ -63,9 +66,10 @@ class Converted:
 
     @contextmanager
     def resuming(self, video: Path, starts: Sequence[int] = ()) -> Iterator[Journal]:
-        """Replaces the clips of `video` by those that the block writes into the journal's folder.
+        """Context manager that replaces the clips of `video`, resuming an interrupted conversion.
 
-        starts: the first frame of each clip; needed only if not a multiple of the stride.
+        Yields a `Journal`, the log of finished clips. Write the new clips below its `folder`.
+        starts: the clips' first frames. Only starts that are not multiples of the stride matter.
         """
         with self.outputs.resuming(self._item(video, starts)) as journal:
             yield journal
@@ -82,7 +86,10 @@ class Converted:
 
     @contextmanager
     def writing(self, video: Path) -> Iterator[None]:
-        """Replaces the clips in place. Kept for backward compatibility, as is `remove`."""
+        """Context manager that replaces the clips of `video` in place.
+
+        This method and `remove` are kept for backward compatibility.
+        """
         self._remove_copies(video)
         with self.outputs.writing(self._item(video)):
             yield
@@ -99,10 +106,11 @@ class Converted:
             self.copies.remove(item)
 
     def _item(self, video: Path, moved: Sequence[int] = ()) -> Item:
-        """Returns an `Item` with the files of all clips that can be cut from `video`.
+        """Returns an `Item` that lists the output files of all clips that can be cut from `video`.
 
         It also lists the existing clips under the video's name, because they may contain frames
         that are now held out.
+        moved: the first frames of additional clips, which need not be multiples of the stride.
         """
         length = len(_frames_of(video))
         starts = sorted({*range(0, length - self.frames + 1, self.stride), *moved})
@@ -174,10 +182,10 @@ def _files_of(clip: str, frames: list[str]) -> list[str]:
 def other_videos(
     path: Path, videos: list[Path], converted: Converted, overwrite: bool
 ) -> dict[str, bool]:
-    """Returns {name: is trained on} for the videos of a TAP-Vid file that are not in `videos`.
+    """Lists the videos in the TAP-Vid file `path` that are not among `videos`.
 
-    Raises InTheWay if `convert` did not write the file, unless `overwrite` is set. In that case
-    the file's other videos are kept.
+    Returns {name: whether the video also has training clips}. Raises InTheWay if `convert` did not
+    write the file and `overwrite` is False. With `overwrite`, these videos stay in the file.
     """
     if not path.exists():
         return {}

@@ -36,7 +36,10 @@ def png_of(image: np.ndarray) -> bytes:
 
 
 def open_frames(folder: Path, names: list[str]) -> Frames:
-    """Returns lazy `Frames`. Decodes each image once, so that a bad video fails before writing."""
+    """Returns the images `names` in `folder` as `Frames`, which are decoded on demand.
+
+    Decodes each image once now, so that a bad video fails before anything is written.
+    """
     paths = [folder / name for name in names]
     bar = progress_bar(paths, f"read {folder.parent.name}", unit="frame", leave=False)
     sizes = {read_image(path).shape[:2] for path in bar}

@@ -25,7 +25,10 @@ def open_outputs(root: Path, out: Path, names: list[str], overwrite: bool) -> Ou
 
 
 def check(root: Path, outputs: Outputs, items: list[Item]) -> None:
-    """Runs `Outputs.check`, allowing for a source `root` that has been moved or renamed."""
+    """Raises if the output files of `items` cannot be written.
+
+    If the source folder `root` was moved or renamed, first updates its stored path.
+    """
     stored_id = load_ids(outputs.folder)
     known = [item for item in items if stored_id(item.name)]
     for item, image in zip(known, first_images(root, (it.name for it in known)), strict=True):
@@ -43,7 +46,10 @@ def snapshot(root: Path, out: Path, quality: int) -> copies.Snapshot:
 def record(
     root: Path, out: Path, origin: copies.Snapshot, names: list[str], done: set[str]
 ) -> None:
-    """Records the sources of the copies. done: the sequences that are now up to date."""
+    """Stores in `out` which source files and images the prepared copies were made from.
+
+    Warns about copies whose source is gone. done: the sequences that are now up to date.
+    """
     renewed = [name for name in names if name in done]
     if _is_same(root, out):  # a copy whose frames were deleted keeps its ID
         images = ((name, first_frame(root / name)) for name in renewed)
@@ -76,7 +82,10 @@ def originals(folder: Path, in_place: bool) -> list[Path]:
 
 
 def item_of(root: Path, out: Path, name: str, quality: int) -> Item:
-    """Returns the `Item` of a sequence's copies. Its `job` hash covers sources and `quality`."""
+    """Returns an `Item` that lists the files that `prepare` writes for the sequence `name`.
+
+    Its `job` is a hash that changes whenever the source files or `quality` change.
+    """
     sources = originals(root / name, _is_same(root, out))
     wanted = (f"{name}.npz", ARRAYS[bool(quality)])
     read = set(map(os.path.realpath, sources))
@@ -89,7 +98,10 @@ def item_of(root: Path, out: Path, name: str, quality: int) -> Item:
 
 
 def unrecorded(source: Path, target: Path) -> list[str]:
-    """Returns the files of an earlier, unrecorded `prepare`; [] if their tracks were edited."""
+    """Returns the files in `target` from an older `prepare` that did not log what it wrote.
+
+    Returns [] if the tracks in `target` have been edited since.
+    """
     original, copy = source / f"{source.name}.npy", target / f"{target.name}.npz"
     tracks = read_npz(copy)
     if list(tracks) != ["coords", "visibility", "known"]:

@@ -71,7 +71,7 @@ class Piece:
         return straight + self.bend(frame, points)
 
     def pixels(self, frame: int, coordinates: np.ndarray) -> np.ndarray:
-        """Maps surface coordinates to pixel positions in `frame`: the inverse of `coordinates`."""
+        """Maps surface coordinates to pixel positions in `frame`. Inverts `Piece.coordinates`."""
         place = self.places[frame]
         points = coordinates @ place[:, :2].T + place[:, 2]
         for _ in range(SOLVE):
@@ -97,7 +97,10 @@ class Piece:
 
 
 def wander(rng: np.random.Generator, frames: int, step: float) -> np.ndarray:
-    """Returns a random walk (T,) from 0. Each step is a constant drift plus noise of equal std."""
+    """Returns a random walk (frames,) that starts at 0.
+
+    Each step is a drift, drawn once, plus noise. Both have the standard deviation `step` / 2.
+    """
     steps = rng.normal(0, step / 2) + rng.normal(0, step / 2, frames)
     return np.cumsum(steps) - steps[0]
 
@@ -120,7 +123,10 @@ def render(pieces: list[Piece], frame: int, size: tuple[int, int]) -> np.ndarray
 def follow(
     rng: np.random.Generator, pieces: list[Piece], frames: int, size: tuple[int, int]
 ) -> tuple[np.ndarray, np.ndarray]:
-    """Returns POINTS tracks (P, T, 2), each visible in some frame, and their occlusion (P, T)."""
+    """Samples P = POINTS points on `pieces`, each visible in at least one frame, and tracks them.
+
+    Returns the tracks (P, T, 2) in pixels and the occlusion mask (P, T).
+    """
     bounds = size[::-1]
     starts = np.where(rng.random(POINTS) < 0.7, 0, rng.integers(frames, size=POINTS))
     chosen = rng.uniform(0, 1, (POINTS, 2)) * bounds

@@ -1,5 +1,6 @@
-"""The region that `compile` compiles: the transformer, which runs once for each frame. One graph
-serves all frames. The backbone and the losses stay eager.
+"""Applies torch.compile to the transformer, for the option `compile`.
+
+The transformer runs once per frame, always with the same graph. The backbone and losses stay eager.
 """
 
 from collections.abc import Callable

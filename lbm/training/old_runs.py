@@ -13,10 +13,11 @@ from ..weights import RESNET_WIDTH
 
 
 def workspace(name: str, default: str) -> str:
-    """Returns the workspace folder, normally `name`.
+    """Returns the run's output folder. This is `name`, with two exceptions:
 
-    Returns `default` if `name` is the source folder and holds no checkpoint. Returns lbm_run, the
-    former default, if that holds a run and `name` is the default and does not exist yet.
+    - If `name` is the lbm source folder and holds no checkpoint, returns `default`.
+    - If `name` is `default` and does not exist yet, returns lbm_run if a run is stored there.
+      Older versions used lbm_run as their default.
     """
     source = Path(__file__).parents[1]
     if Path(name).resolve() == source and not (source / "checkpoint").is_dir():
@@ -30,9 +31,10 @@ def workspace(name: str, default: str) -> str:
 
 
 def resizes(cfg: Any) -> bool:
-    """Returns `data.resize`, or if that is null, the value stored with the run being resumed.
+    """Whether training frames are resized before cropping (the option `data.resize`).
 
-    The fallback is True, except for runs of the first version.
+    If the option is null, a new run resizes, and a resumed run keeps its stored setting. An old run
+    whose config.yaml has no `data` section does not resize.
     """
     if cfg.data.resize is not None:
         return cfg.data.resize
@@ -48,7 +50,7 @@ def resizes(cfg: Any) -> bool:
 def keep_random_backbone(cfg: config.Config, saved: Saved | None, log: Logger) -> None:
     """Sets `cfg.allow_random_backbone` if the resumed run started with a random ResNet-18.
 
-    That was the default up to commit 6f41629. This keeps the run's config.yaml accurate.
+    Older versions started that way by default. Setting the option keeps config.yaml accurate.
     """
     if not (saved and saved.folder and saved.resumes):
         return

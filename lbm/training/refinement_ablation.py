@@ -1,6 +1,6 @@
-"""Scores a run's tracker with and without Lucas-Kanade.
+"""Final evaluation of a run: scores the tracker with and without Lucas-Kanade refinement.
 
-The comparison is in common/scoring/refinement_ablation.py.
+common/scoring/refinement_ablation.py compares the scores.
 """
 
 from functools import partial

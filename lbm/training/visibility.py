@@ -1,6 +1,6 @@
-"""The option `train_visibility`.
+"""Implements the option `train_visibility`, which sets how point visibility is trained.
 
-null: when fine-tuning, balance each clip's labels; see `loss.with_balanced_visibility`.
+null: when fine-tuning, upweight rare occluded points; see `loss.with_balanced_visibility`.
 true: use the published loss.
 false: only replay samples train the head that predicts visibility and uncertainty. Dropping just
 the visibility loss would not be enough, because the two outputs share all their layers.
@@ -24,14 +24,18 @@ _Read = Callable[..., dict[str, Any]]
 
 
 def choose_rule(cfg: Config, run: Run) -> None:
-    """Set `train_visibility` and the run's protected outputs. Call it before `Run.decide`."""
+    """Resolves `cfg.train_visibility`, and stores in `run` whether to upweight occluded points.
+
+    Call this before `Run.decide`.
+    """
     cfg.train_visibility = is_trained(cfg, run.saved, run.log)
     run.protected(outputs_to_protect(cfg, run.saved))
 
 
 def protect_outputs(state: TrainState, cfg: Config, run: Run) -> list[str]:
-    """Applies the result of `choose_rule` after the run has started.
+    """Turns on the upweighting of occluded points if `choose_rule` selected it.
 
+    Call this after the run has started.
     Returns name patterns of the heads that are allowed to get no gradient, for `UnusedHeads`.
     """
     state.protected = run.protected_outputs if cfg.train_visibility is None else []
@@ -54,9 +58,9 @@ def is_trained(cfg: Config, saved: Saved | None, log: Logger) -> bool | None:
 
 
 def outputs_to_protect(cfg: Config, saved: Saved | None) -> list[str]:
-    """Returns the outputs for `Run.protected`.
+    """Returns ["visibility"] if the loss should upweight rare occluded points, else [].
 
-    Visibility is protected if a new run starts from trained weights and `train_visibility` is null.
+    This is the case if a new run starts from trained weights and `train_visibility` is null.
     """
     is_fine_tuning = not saved.resumes if saved else cfg.init
     return ["visibility"] if is_fine_tuning and cfg.train_visibility is None else []
@@ -87,7 +91,11 @@ _PROBED = 16  # number of clips to search for an occluded point
 
 
 def choose(cfg: Config, saved: Saved | None, dataset: object, log: Logger) -> None:
-    """For copies of 0.10's train.py, whose step cannot balance the labels of a clip."""
+    """Resolves `cfg.train_visibility`. Kept for user copies of train.py from version 0.10.
+
+    That script cannot upweight occluded points. So by default, fine-tuning on data without occluded
+    points sets the option to False.
+    """
     cfg.train_visibility = is_trained(cfg, saved, log)
     is_open = outputs_to_protect(cfg, saved) and not cfg.validation
     if is_open and isinstance(dataset, KubricDataset) and _lacks_hidden(dataset):
@@ -100,7 +108,7 @@ def choose(cfg: Config, saved: Saved | None, dataset: object, log: Logger) -> No
 
 
 def _lacks_hidden(dataset: KubricDataset) -> bool:
-    """Whether evenly spaced clips of `dataset` contain no occluded point inside the frame."""
+    """Whether no point is occluded inside the frame, judged from a few evenly spaced clips."""
     count = len(dataset.names)
     has_read = False
     for number in np.linspace(0, count - 1, min(count, _PROBED)).astype(int).tolist():

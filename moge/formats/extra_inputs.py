@@ -25,7 +25,10 @@ def input_keys_of(network: object) -> tuple[str, ...]:
 
 
 def further_inputs(network: object, sample: dict[str, Any]) -> dict[str, Any]:
-    """Returns the extra keyword arguments for `forward` (from a batch) or `infer` (a sample)."""
+    """Returns the values of `network.input_keys` in `sample`, to pass as keyword arguments.
+
+    sample: a batch for `forward`, or a single sample for `infer`. Warns about missing keys.
+    """
     inputs = {}
     for key in input_keys_of(network):
         if key in sample:

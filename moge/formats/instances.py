@@ -1,6 +1,6 @@
-"""Sources of instances: folders (readers.py), or a user's data set class, FILE.py:NAME.
+"""Reads instances (images with depth) from folders or from a user's data set class, FILE.py:NAME.
 
-Training, evaluation and the data check open either with `open_instances`. An item of a class has
+Training, evaluation and the data check open both with `open_instances`. Each item of a class has
 
     image          (H, W, 3) RGB in 0..255
     depth          (H, W) z depth; 0, negative or NaN where unknown, infinite for sky
@@ -43,8 +43,9 @@ _ORIGINAL = (read_index, read_instance, read_meta, read_normal)
 
 
 class FolderInstances:
-    """The instance folders below `root`. depth: the file name of their depth maps.
+    """Reads the instances below `root`, each a folder with an image, a depth map and meta.json.
 
+    depth: the file name of the depth maps.
     readers: the calling module's `read_instance`, `read_index`, `read_meta` and `read_normal`.
     A user may monkey-patch these functions either in that module or in this one.
     """
@@ -65,7 +66,10 @@ class FolderInstances:
         return address_of(Path(self.root) / name)
 
     def read(self, name: str, segmentation: bool = False, normal: bool = False) -> dict[str, Any]:
-        """Reads an instance, see `read_instance`. normal: also read normal.png, if it exists."""
+        """Returns an instance's "image", "depth", "intrinsics" and metadata, from `read_instance`.
+
+        segmentation: also read segmentation.png. normal: also read normal.png, if it exists.
+        """
         folder = safe_join(self.root, name)
         read: Callable = self._replaced.get("read_instance", read_instance)
         if "read_instance" in self._replaced and not (segmentation or _needs_three(read)):
@@ -91,7 +95,7 @@ def _needs_three(read: Callable) -> bool:
 
 
 class ClassInstances:
-    """The items of FILE.py:NAME, named by their index, with the interface of `FolderInstances`.
+    """Reads a user's data set class FILE.py:NAME like `FolderInstances`. Names are item indices.
 
     The constructor reads a few items, so that errors show up early.
     """
@@ -116,9 +120,10 @@ class ClassInstances:
         return self.user_set.where(int(name))
 
     def read(self, name: str, segmentation: bool = False, normal: bool = False) -> dict[str, Any]:
-        """Like `FolderInstances.read`, but also returns "path" (for the log) and the extra keys.
+        """Returns an instance's "image", "depth", "intrinsics", "metric" and "path" (for the log).
 
-        Extra arrays of shape (H, W, ...) are under "maps", and all other extra keys under "others".
+        The user's extra arrays of shape (H, W, ...) are under "maps", and all other extra keys
+        under "others". The arguments are as in `FolderInstances.read`.
         """
         item = self.user_set.item(int(name))
         instance: dict[str, Any] = {"image": item.image("image"), "path": item.path}

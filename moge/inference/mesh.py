@@ -33,7 +33,7 @@ def write_image_mesh(
 def write_panorama_mesh(
     path: Path, image: np.ndarray, out: dict[str, np.ndarray], threshold: float
 ) -> int:
-    """Like `write_image_mesh`, for the output of `infer_panorama`, whose z axis is up.
+    """Writes the output of `infer_panorama` (z up) as a mesh, and returns the number of triangles.
 
     The mesh is joined at the panorama's seam, so it surrounds the camera.
     """
@@ -46,8 +46,9 @@ def write_panorama_mesh(
 
 
 def _write_glb(path: Path, image: np.ndarray, vertices: np.ndarray, keep: np.ndarray) -> int:
-    """Connect neighbouring pixels of `keep`, and texture them with the image. Returns the number of
-    triangles; without any there is no file, as glTF does not allow an empty mesh.
+    """Triangulates the pixels in the mask `keep`, and writes them as a mesh textured with `image`.
+
+    Returns the number of triangles. If it is 0, there is no file: glTF does not allow empty meshes.
     """
     from trimesh import Trimesh
     from trimesh.visual import TextureVisuals

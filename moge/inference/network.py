@@ -38,8 +38,8 @@ def open_model(
 ) -> MoGe:
     """Loads the model that `args` selects.
 
-    dtype: if given, the encoder's weights are rounded to it, and the model must run under that
-    autocast.
+    dtype: if given, the encoder's weights are rounded to this dtype. The model must then run under
+    autocast with the same dtype.
     """
     args.checkpoint = args.checkpoint or included(Path(__file__).parents[1])
     with phase("load the weights"):

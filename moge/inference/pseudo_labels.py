@@ -1,4 +1,4 @@
-"""A teacher's depth as training data, for `infer.py --labels`."""
+"""Writes predicted depth as pseudo-labels for training, for `infer.py --labels`."""
 
 from pathlib import Path
 

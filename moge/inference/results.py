@@ -31,10 +31,12 @@ _PNG_LEVEL = 1  # compression level of depth.png; takes a third of the time of l
 
 
 def item_of(args: Namespace, name: str, is_video: bool, job: str, origin: str = "") -> Item:
-    """Returns the `Item` for the files in OUT/NAME, except a video's per-frame depth.
+    """Lists the output files in OUT/NAME as an `Item`, except a video's per-frame depth files.
 
     An image and a video with the same name, as in a Live Photo, share the folder.
-    origin: see `Item.origins`.
+    job: a hash of the input, the weights and the options.
+    origin: the same hash without the output format options. Optional files from an earlier call,
+        such as mesh.glb, are kept if they have this hash.
     """
     optional = [*_MAPS, *_PANORAMA_MAPS, "pointcloud.ply", "mesh.glb"]
     if is_video:
@@ -51,7 +53,7 @@ def item_of(args: Namespace, name: str, is_video: bool, job: str, origin: str = 
 
 
 def frames_item(out: Path, name: str, origin: str, part: str = "depth") -> Item:
-    """The depth files of a video, in OUT/NAME/PART."""
+    """Lists a video's per-frame depth files in OUT/NAME/PART as an `Item`."""
     folder = f"{name}/{part}"
     pattern = f"{glob.escape(folder)}/{Path(FRAMES).name}"
 
@@ -63,9 +65,10 @@ def frames_item(out: Path, name: str, origin: str, part: str = "depth") -> Item:
 
 
 def keep_other_fov(folder: Path, new: Path, is_video: bool) -> list[str]:
-    """Preserves the fov.json of the other half (image or video) of a Live Photo.
+    """Backs up fov.json when an image and a video share the output `folder`, as in a Live Photo.
 
-    If `folder` has such a file, copies it into `new` under another name and returns a log line.
+    If the existing fov.json belongs to the other input, copies it into the folder `new` as
+    fov_image.json or fov_video.json, and returns a log line.
     """
     other, its_file = ("image", "meta.json") if is_video else ("video", "times.npy")
     copy = folder / f"fov_{other}.json"
@@ -87,16 +90,20 @@ def _unrecorded(out: Path, name: str) -> list[str]:
 
 
 def labels_item(args: Namespace, name: str, job: str, image: Path | None = None) -> Item:
-    """Returns the `Item` for an image's files in --labels.
+    """Lists an image's pseudo-label files in --labels as an `Item`.
 
-    It includes same-named files in other formats, which `convert` could read instead.
+    The list includes the same names with other extensions, because `tools/data.py convert` could
+    read such leftover files instead of the new ones.
     """
     files = [f"color/{name}.jpg", f"depth/{name}.npy", f"intrinsics/{name}.txt"]
     others = [f"color/{name}.{kind}" for kind in ("png", "jpeg")]
     others += [f"depth/{name}.{kind}" for kind in ("png", "npz", "exr", "pfm", "tif", "tiff")]
 
     def unrecorded() -> list[str]:
-        """Recognizes unrecorded labels: their depth equals the result in --out, up to scale."""
+        """Lists the label files of older versions, which kept no record of their outputs.
+
+        Labels are recognized by their depth, which equals the result in --out up to scale.
+        """
         labels = np.load(args.labels / files[1])
         result = read_depth(args.out / name / "depth.png")
         if not _unrecorded(args.out, name) or labels.shape != result.shape:
@@ -159,7 +166,7 @@ def write_panorama(folder: Path, image: np.ndarray, out: dict, args: Namespace) 
 
 
 def _beyond_png(values: np.ndarray, name: str, has_maps: bool) -> str:
-    """A warning if NAME.png cannot hold the range of these depths, or else ""."""
+    """Returns a warning if NAME.png cannot store the range of the depth `values`, else ""."""
     known = values[np.isfinite(values) & (values > 0)]
     if not known.size or known.max() <= 1e5 * known.min():
         return ""
@@ -186,7 +193,10 @@ def _limits(depth: np.ndarray) -> tuple[float, float]:
 def _overview(
     image: np.ndarray, depth: np.ndarray, normal: np.ndarray, limits: tuple[float, float], unit: str
 ) -> np.ndarray:
-    """Like `overview`, from colourized depth and normals. limits: the depth's disparity range."""
+    """Draws an image beside its already colourized normals and depth, with a colour scale.
+
+    limits: the disparity range that was used to colourize the depth.
+    """
     low, high = limits
     values = []
     for value in np.linspace(high, low, 5):

@@ -45,7 +45,7 @@ def write_video(
     infer: `MoGe.infer`, called as infer(image, fov_x=...).
     shrink: resizes a frame to the output size.
     fov_x: in degrees, if known.
-    resume: reuse the existing depth files, which must come from the same job.
+    resume: reuse the existing depth files. They must come from the same video, weights and options.
     on_saved: called with the path of each depth file.
     depth_folder: where to write the depth files, instead of depth/.
     failed: collects the indices of frames for which `infer` raises NotFinite. These frames are
@@ -115,7 +115,10 @@ def write_video(
 
 
 def _finite(samples: list[np.ndarray], infer: Infer, fov_x: float | None = None) -> Iterator[dict]:
-    """Yields the output for each frame, skipping non-finite ones. Raises NotFinite if all are."""
+    """Yields the output of `infer` for each frame in `samples`, skipping non-finite outputs.
+
+    Raises NotFinite if no output is finite.
+    """
     count = 0
     for frame in samples:
         with suppress(NotFinite):

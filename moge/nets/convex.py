@@ -1,5 +1,6 @@
-"""Prunes an alignment's candidate anchors when its errors are not truncated (see alignment.py).
+"""Speeds up the untruncated L1 scale-and-shift alignment by pruning anchors (see alignment.py).
 
+An anchor is a point that the alignment maps exactly onto its target.
 Without truncation, an anchor's cost is convex in the scale. At a fixed scale, the costs of all
 anchors follow from one sort of the residuals per axis. So each trial scale gives every anchor a
 cost and a slope, and two slopes of opposite sign give a lower bound on that anchor's cost.
@@ -16,8 +17,9 @@ ROUNDING = 1e-12  # rounding tolerance, as a fraction of the cost at scale 0
 def possible_anchors(
     points: Tensor, target: Tensor, weight: Tensor, shifted: int, scale: Tensor, reach: Tensor
 ) -> Tensor:
-    """Returns a mask (M, n) of the anchors that may have the lowest cost: one or a few per problem.
+    """Returns a mask (M, n) of the points that may be the anchor with the lowest alignment cost.
 
+    One or a few of the n points remain in each of the M alignment problems.
     points, target: (M, C, n); weight: (M, n). The best scale is within `reach` of `scale`, (M,).
     """
     points, target, weight = points.double(), target.double(), weight.double()

@@ -38,7 +38,10 @@ def from_transformers(weights: dict[str, Tensor]) -> dict[str, Tensor]:
 
 
 def dinov2_name(weights: dict[str, Tensor]) -> str | None:
-    """Returns the published encoder with the width of `weights`, such as dinov2_vits14, or None."""
+    """Returns the name of the DINOv2 model, such as dinov2_vits14, that `weights` belong to.
+
+    The model is identified by its embedding width. Returns None if no model has that width.
+    """
     registers = "_reg" if "register_tokens" in weights else ""
     for size, arguments in SIZES.items():
         if arguments["embed_dim"] == len(weights.get("norm.weight", ())):

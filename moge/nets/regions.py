@@ -20,7 +20,7 @@ _runner: ContextVar[Callable[..., Any] | None] = ContextVar("runner", default=No
 
 
 def region(function: Callable[_Arguments, _Result]) -> Callable[_Arguments, _Result]:
-    """Decorator that marks a tensor function as a region. A region must not modify its inputs."""
+    """Decorator: marks a tensor function as compilable. The function must not modify its inputs."""
 
     def wrapper(*args: _Arguments.args, **kwargs: _Arguments.kwargs) -> _Result:
         runner = None if torch.compiler.is_compiling() else _runner.get()
@@ -38,7 +38,7 @@ def region(function: Callable[_Arguments, _Result]) -> Callable[_Arguments, _Res
 
 @contextmanager
 def running(runner: Callable[..., Any] | None) -> Iterator[None]:
-    """Inside the block, a call of a region becomes `runner(function, *args, **kwargs)`."""
+    """Context manager that runs each `@region` function as `runner(function, *args, **kwargs)`."""
     token = _runner.set(runner)
     try:
         yield

@@ -36,9 +36,9 @@ def sides_in(out: Path, lists: Lists | None = None) -> dict[str, str]:
 
 
 def open_sources(outputs: Outputs, root: Path, given: list[Source]) -> Sources:
-    """Returns the `Sources` for `given`.
+    """Matches the sequences `given` with earlier conversions, and returns them as `Sources`.
 
-    Sets each `entry.listed` to the frames that an earlier command indexed and that still exist.
+    Sets each one's `entry.listed` to its frames that were indexed earlier and still exist.
     """
     sources = Sources(outputs, root, given, sides_in(outputs.folder))
     for entry in (source.entry for source in given):
@@ -50,7 +50,7 @@ def open_sources(outputs: Outputs, root: Path, given: list[Source]) -> Sources:
 
 
 def split_sources(sources: Sources, names: list[str], sequences: list[str], val: int) -> None:
-    """Writes the converted instances `names` to the index files and assigns their split.
+    """Adds the converted instances `names` to the index files, each as training or validation data.
 
     Instances that are already listed keep their split, unless `val` has changed.
     sequences: all sequences of the source, in order, including those that failed to convert.
@@ -99,7 +99,10 @@ def _with_kept(out: Path, names: list[str], sequences: list[str], listed: list[s
 
 
 def _held_out(sources: Sources, names: list[str], val: int, before: Lists) -> set[str]:
-    """Returns the instances to hold out with --val. New frames get their sequence's split."""
+    """Returns the instances among `names` to hold out for validation when --val is given.
+
+    A new frame of an already converted sequence goes into the same split as that sequence.
+    """
     trained, held = set(before[_TRAIN]), set(before[_VAL])
     known = [name for name in names if name in trained or name in held]
 
@@ -127,7 +130,7 @@ def _held_out(sources: Sources, names: list[str], val: int, before: Lists) -> se
 def _held_by_user(out: Path, names: list[str], before: Lists) -> set[str]:
     """Returns the instances that stay held out without --val: those the user put in .val.txt.
 
-    New frames get their sequence's split.
+    New frames of the same sequences are held out too.
     """
     listed = set(map(_sequence_of, before[_VAL])) & set(map(_sequence_of, names))
     listed = {it for it in listed if _splits(out).progress(Item(it, job="--val")) != "done"}
@@ -173,7 +176,7 @@ def _write_lists(
 
 
 def _splits(out: Path) -> Outputs:
-    """Returns the record of the sequences that were held out by --val rather than by the user."""
+    """Returns the `Outputs` that remembers which sequences were held out by --val, not by hand."""
     return Outputs(out, "convert --val")
 
 
@@ -182,7 +185,10 @@ def _sequence_of(name: str) -> str:
 
 
 def renew_split(root: Path, names: list[str], before: Lists) -> None:
-    """Updates .train.txt and .val.txt, if a split exists, with the `names` found by `index`."""
+    """Updates .train.txt and .val.txt after `data.py index` has found the instances `names`.
+
+    Does nothing if there is no .train.txt. before: the earlier contents of the index files.
+    """
     if not (root / _TRAIN).exists():
         return
     known = {name for lines in before.values() for name in lines}
@@ -210,7 +216,10 @@ def _warn_of_unused(root: Path, names: set[str]) -> None:
 
 
 def update_index(out: Path, names: list[str], val: int) -> None:
-    """Indexes `names` and redoes their split. Without `val`, keeps the user's manual split."""
+    """Adds `names` to the index files and splits them anew into training and validation data.
+
+    If `val` is 0, only the instances that the user put in .val.txt stay held out.
+    """
     before = read_lists(out)
     held = set(split(names, val)[1]) if val else _held_by_user(out, names, before)
     if not val and (freed := sorted(set(before[_VAL]).intersection(names) - held)):

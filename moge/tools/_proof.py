@@ -1,4 +1,4 @@
-"""Metadata that `data.py convert` stores with an instance, and its read-back check."""
+"""Builds metadata for `data.py convert`, and verifies written instances by reading them back."""
 
 from pathlib import Path
 
@@ -11,8 +11,9 @@ from ._sequences import FILES
 
 
 def confirmed(K: np.ndarray, has_unit: bool = False, has_size: bool = False) -> dict[str, list]:
-    """Returns the "confirmed" entry of meta.json, which marks unusual values as correct, or {}.
+    """Returns {"confirmed": names} for meta.json, or {} if there is nothing to confirm.
 
+    The names, "unit" and "intrinsics", tell the data checks that unusual values are correct.
     K: normalized intrinsics. has_unit: the user has confirmed an unusual depth unit.
     has_size: the user passed --camera_size.
     """

@@ -15,9 +15,10 @@ Listing = Callable[[Sources, list[str], list[str]], None]
 def sequence_item(
     out: Path, sequence: str, frames: list[str], source: Path, is_own: Callable[[Path], bool]
 ) -> Item:
-    """Returns the `Item` for the instances out/SEQUENCE/FRAME.
+    """Returns an `Item` that lists the output files of the instances out/SEQUENCE/FRAME.
 
-    is_own: returns whether an unrecorded instance folder was converted from `source`.
+    is_own: returns whether an instance folder was converted from `source`. It is needed for the
+        output of older versions, which did not log what they wrote.
     """
 
     def unrecorded() -> list[str]:

@@ -1,4 +1,4 @@
-"""The converter from earlier versions, superseded by `data.py convert`.
+"""Convert RGB-D frames to the MoGe format. Superseded by `data.py convert`.
 
 python moge/tools/convert_rgbd.py SOURCE ... -o OUT
 """

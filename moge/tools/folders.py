@@ -179,9 +179,9 @@ def convert_folder(
 ) -> list[str]:
     """Converts one folder's frames with the command-line options. Returns the instance names.
 
-    writing: a context that is entered before the first write, once a frame has passed all checks.
-        It may yield a folder to use instead of `out`, or a `Journal`.
-    proof: the `Proof` shared by the whole conversion.
+    writing: a context manager, entered just before the first valid frame is written. It may yield
+        a folder to use instead of `out`, or a `Journal` (a log of finished frames, for resuming).
+    proof: the read-back checker that is shared by the whole conversion.
     sequence: the name of the output folder in `out`; by default the name of `folder`.
     """
     source = _source_of(folder)
@@ -194,7 +194,7 @@ def convert_folder(
     proof = proof or Proof("frames")
 
     def read(name: str, image: Path, depth: Path) -> tuple[bytes, np.ndarray, np.ndarray]:
-        """The JPEG, depth in metres, and normalised intrinsics."""
+        """Returns a frame's JPEG bytes, depth in metres and normalized intrinsics."""
         lens = camera_of(folder, name, intrinsics, half_pixel, image, camera)
         lens = lens._replace(size=camera_size or lens.size)
         photo, stored, K = read_frame(image, depth, lens)
@@ -308,9 +308,10 @@ def check_centre(folder: Path, K: np.ndarray, shape: tuple[int, ...], has_size: 
 def units_of(
     folder: Path, depths: list[Path], camera: Camera, given: float | None, max_depth: float
 ) -> float:
-    """Returns the depth units per metre. Raises ValueError if the depth maps contradict them.
+    """Returns the depth scale in units per metre. Raises ValueError if the depths contradict it.
 
-    Uses `given`, else the camera file's value, else 1000 for integer depth and 1 for floats.
+    `given` (--depth_scale) takes priority over the camera file's value. If neither is set, the
+    scale is 1000 for integer depth maps and 1 for floats.
     """
     said = camera.depth_scale
     if said and given and abs(math.log(said / given)) > 0.01:
@@ -374,7 +375,10 @@ def to_z(distance: np.ndarray, K: np.ndarray) -> np.ndarray:
 
 
 def jpeg_of(path: Path | None, pixels: np.ndarray) -> bytes:
-    """Returns the bytes of `path` if it is a JPEG without EXIF rotation, else encodes `pixels`."""
+    """Returns an image as JPEG bytes.
+
+    A JPEG at `path` without EXIF rotation is returned unchanged. Otherwise `pixels` is encoded.
+    """
     if path and path.suffix.lower() in (".jpg", ".jpeg"):
         with Image.open(path) as image:
             if image.getexif().get(0x112, 1) == 1:

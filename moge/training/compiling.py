@@ -1,6 +1,8 @@
-"""The regions that `compile=true` compiles: the encoder's blocks, and the functions of the losses
-and alignments that are marked with `@region`. Sizes change with every step, so all are dynamic.
-The regions end where the host waits for the device. The decoder and random sampling stay eager.
+"""Applies torch.compile to the encoder's blocks and parts of the losses, for `compile=true`.
+
+Those parts are the loss and alignment functions marked with `@region`. They end where the host
+waits for the device. All sizes are dynamic, because they change with every step. The decoder and
+random sampling stay eager.
 """
 
 from collections.abc import Callable
@@ -18,7 +20,7 @@ from common.training.compiling import can_compile, report_failures
 
 
 def compile_regions(state: TrainState, cfg: Config, tell: Callable[[str], None]) -> None:
-    """Compiles the regions if `cfg.compile` is enabled.
+    """Compiles the encoder's blocks and the `@region` functions if `cfg.compile` is enabled.
 
     tell: the logging function. It is also called later in the run if compilation fails.
     """
@@ -34,7 +36,7 @@ def compile_regions(state: TrainState, cfg: Config, tell: Callable[[str], None])
 
 
 def _run_compiled(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    """Runs a region compiled, with one graph for all input sizes.
+    """Calls a compiled version of the `@region` function, with one graph for all input sizes.
 
     With gradients enabled, a batch of a single image needs a second graph.
     """
@@ -67,7 +69,7 @@ def _compiled(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _uniform(value: Any) -> Any:
-    """Gives all tensors in `value` a canonical layout.
+    """Gives all tensors in `value` a contiguous memory layout, without a storage offset.
 
     Different strides, a storage offset or a view's base tensor would trigger a recompilation.
     """

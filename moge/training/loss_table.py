@@ -1,4 +1,4 @@
-"""The default loss table for a network, chosen by its version and by the heads that it has."""
+"""Chooses the default loss table, {label type: {name: term}}, by a network's version and heads."""
 
 from pathlib import Path
 
@@ -16,7 +16,10 @@ HEAD_OF = {
 
 
 def default_losses(model: MoGe) -> config.Config:
-    """Returns the published table for `total_loss`. MoGe-2's also accepts MoGe-1's label types."""
+    """Returns the published loss terms for each label type, in the format of `total_loss`.
+
+    For MoGe-2, the result also has entries for MoGe-1's label types.
+    """
     if model.version == "v1":
         return config.read(CONFIGS / "default.yaml").loss
     table = {}
@@ -33,10 +36,11 @@ def has_head(model: MoGe, term: dict) -> bool:
 
 
 def losses_for(model: MoGe, cfg: config.Config) -> config.Config:
-    """Returns the loss table for a run.
+    """Returns a run's loss terms for each label type.
 
-    A table from a config file is used unchanged. Otherwise `cfg.loss` is MoGe-1's default table
-    plus command-line overrides, and these overrides are applied to the default table of `model`.
+    If a config file defines the losses, they are used unchanged. If not, the result is the default
+    losses of `model` with the command-line overrides applied. The overrides are found by comparing
+    `cfg.loss` with MoGe-1's defaults.
     Terms marked `optional` are removed from `cfg.loss` if `model` has no head for them.
     """
     for row in cfg.loss.values():

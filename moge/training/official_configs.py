@@ -1,6 +1,6 @@
-"""Translates configs and options from the current official trainer's layout to ours.
+"""Translates configs and options from the current official trainer's format to ours.
 
-The official layout groups the losses of a label type by network output, and gives each optimizer
+The official format groups the losses of a label type by network output, and gives each optimizer
 group a name and a type. Options that are merely renamed are in configs/aliases.yaml.
 """
 
@@ -15,7 +15,10 @@ _AMP_OF = {"fp32": "off", "tf32": "off", "mixed_bf16": "bf16", "mixed_fp16": "fp
 
 
 def translate(cfg: Config) -> None:
-    """Bring `cfg` into the layout of configs/default.yaml, in place. ValueError for MoGe-3."""
+    """Converts `cfg` in place to the format of configs/default.yaml.
+
+    Raises ValueError if `cfg` describes MoGe-3.
+    """
     if cfg.model_version == "v3" or (not cfg.model_version and has_refiner(cfg.model)):
         source = cfg.files[0] if len(cfg.files) == 1 else "the config"
         raise ValueError(f"{source} describes {NO_MOGE3}: use moge/configs/v2.json for MoGe-2")
@@ -31,8 +34,8 @@ def translate(cfg: Config) -> None:
 def fit_saving(cfg: Config, words: list[str]) -> None:
     """Makes `save_every` a divisor of `keep_every` if the command line has --checkpoint_every.
 
-    That official option saves checkpoints. It maps to `keep_every`, which only retains some of the
-    checkpoints that `save_every` writes.
+    In the official trainer, that option saves checkpoints. Here it maps to `keep_every`, which can
+    only keep a checkpoint that `save_every` has written.
     """
     names = [word.partition("=")[0].removeprefix("--").replace("-", "_") for word in words]
     if "checkpoint_every" not in names or not cfg.keep_every:
@@ -48,7 +51,7 @@ def _is_term(entry: object) -> bool:
 
 
 def _is_group(entry: object) -> bool:
-    """Whether an entry of a label type is {name: term}, possibly empty."""
+    """Whether `entry` is a group of loss terms, {name: term}. An empty dict counts as a group."""
     if not isinstance(entry, dict) or _is_term(entry):
         return False
     terms = [value for key, value in entry.items() if key not in _TERM_KEYS]
@@ -56,10 +59,10 @@ def _is_group(entry: object) -> bool:
 
 
 def _ungrouped(row: Config) -> Config:
-    """Flattens {output: {name: term}} to {name: term}. A duplicate name becomes OUTPUT_NAME.
+    """Flattens losses from {output: {name: term}} to {name: term}.
 
-    An entry without a function is a command-line override, in either layout. It updates the term
-    with the same name.
+    A duplicate name becomes OUTPUT_NAME. An entry without a "function" key, nested or not, is a
+    command-line override: it updates the term with the same name.
     """
     entries = []
     for output, group in row.items():

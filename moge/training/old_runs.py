@@ -14,9 +14,9 @@ _CHANGED = ("MegaDepth", "Waymo")  # data sets in v1.json without `_ZOOM` up to 
 
 
 def keep_zoom(cfg: config.Config, saved: Saved | None, log: Logger) -> None:
-    """Removes v1.json's zoom limit for two data sets from `cfg` if the resumed run predates it.
+    """Removes `fov_range_relative` from MegaDepth and Waymo if the resumed run began without it.
 
-    A limit that is set on the command line is kept.
+    Older versions of v1.json did not set this zoom limit. A value from the command line is kept.
     """
     if not (saved and saved.folder and saved.resumes):
         return
@@ -54,5 +54,5 @@ def keeps_published_views(run: Run) -> bool:
 
 
 def scores_depth_edges(run: Run) -> bool:
-    """Whether the run began before 0.16, and so validates on the labels at depth edges too."""
+    """Whether the run began before 0.16, and so includes pixels at depth edges in validation."""
     return run.first_format < 10

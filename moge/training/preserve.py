@@ -1,15 +1,16 @@
 """Fine-tuning without damage to the outputs that the data cannot supervise.
 
-By default, the outputs of the initial weights are "protected" per image, and all available labels
-are used. An output without a loss drifts as the shared layers change. So an image that lacks labels
-for an output is supervised by the teacher, a frozen copy of the initial weights. Measured depth
-still fills holes in the mask. Outputs listed in the option `preserve` ignore all labels instead.
+An output without a loss drifts as the shared layers change. The remedy is to distil it from the
+teacher, a frozen copy of the initial weights. There are two modes:
+- "Protected" (the default): the output is distilled only on images that lack labels for it. All
+  available labels are used, and measured depth still fills holes in the mask.
+- "Preserved" (listed in the option `preserve`): the output ignores its labels on all images.
 
 The teacher provides the mask for images without sky, the normals for images without dense depth,
 and the metric scale for images without metric depth. On a CPU, it nearly doubles the step time of
-`base`. Sky is learnt slowly if it is rare. The preserved scale is the scene's width in metres, not
-its depth: if fine-tuning changes the predicted focal length, depth changes with it. plain.py
-follows the same rules.
+the `base` model. Sky is learnt slowly if it is rare. The distilled scale is the scene's width in
+metres, not its depth: if fine-tuning changes the predicted focal length, depth changes with it.
+plain.py follows the same rules.
 
 A custom loss function disables the protection of normals and scale. A subclass of `MoGeDataset`,
 a custom mask loss, or `--preserve []` disables the protection of all three outputs.
@@ -58,14 +59,19 @@ _Loss = Callable[[_Tensors, dict[str, Any], dict[str, Any]], _Tensors]  # (out, 
 
 
 def choose_outputs(model: MoGe, sets: RunData, cfg: Config, run: Run) -> None:
-    """Set `preserve` and the run's protected outputs. Call it before `Run.decide`."""
+    """Decides which outputs to keep as in the initial weights. Call this before `Run.decide`.
+
+    Sets `cfg.preserve` (outputs that ignore all labels) and the protected outputs (distilled only
+    on images that lack labels).
+    """
     cfg.preserve = outputs_to_preserve(model, cfg, run.saved)
     run.protected(outputs_to_protect(model, sets, cfg, run.saved, run.log.text))
 
 
 def protect_outputs(state: TrainState, cfg: Config, run: Run, step: int) -> list[str]:
-    """Applies the result of `choose_outputs` after the run has started.
+    """Sets up the teacher and the distillation that `choose_outputs` selected.
 
+    Call this after the run has started.
     Returns name patterns of the heads that are allowed to get no gradient, for `UnusedHeads`.
     """
     if state.teacher is not None:
@@ -85,7 +91,7 @@ def protected(
     tokens: int,
     inputs: dict[str, Any],
 ) -> _Loss:
-    """Wraps `total_loss` for one micro-batch, to handle the protected and preserved outputs.
+    """Wraps `total_loss` for one micro-batch, to add distillation from the initial weights.
 
     `micro_batch` must still be on the CPU. If it needs the teacher, this runs the teacher on the
     network's inputs (`image`, `tokens`, `inputs`).
@@ -113,7 +119,10 @@ def protected(
 
 
 def outputs_to_preserve(model: MoGe, cfg: Config, saved: Saved | None) -> list[str] | None:
-    """Validates and returns `cfg.preserve`. If that is null, returns the resumed run's value."""
+    """Validates and returns `cfg.preserve`, the outputs that are not trained on any labels.
+
+    If the option is null, a resumed run keeps its stored value.
+    """
     resumed = saved.record.options if saved and saved.resumes else {}
     if cfg.preserve is None:
         return resumed.get("preserve")
@@ -134,9 +143,10 @@ def outputs_to_preserve(model: MoGe, cfg: Config, saved: Saved | None) -> list[s
 def outputs_to_protect(
     model: MoGe, sets: RunData, cfg: Config, saved: Saved | None, say: Callable[[str], None]
 ) -> list[str]:
-    """Returns the outputs to protect: those that the initial weights provide.
+    """Returns the outputs to distil on images that lack labels for them.
 
-    Empty unless this is a new run and `preserve` is null.
+    These are the outputs that the initial weights provide. The list is empty for a resumed run, and
+    if `preserve` is set.
     """
     if cfg.preserve is not None or not (saved or cfg.init) or (saved and saved.resumes):
         return []
@@ -176,7 +186,7 @@ def _describe_untrained(output: str, label: str) -> str:
 
 
 def left_to_teacher(batch: dict[str, Any], cfg: Config, state: TrainState) -> dict[str, Tensor]:
-    """Maps each protected output to a bool mask (B,) of the images that cannot supervise it.
+    """Returns {output: bool mask (B,)}: the images that lack labels and so need the teacher.
 
     `batch` must be on the CPU. Returns {} if the batch does not need the teacher.
     """
@@ -198,20 +208,23 @@ def has_output(model: MoGe, name: str) -> bool:
 
 
 def _is_loaded(model: MoGe, output: str, allow: list[str]) -> bool:
-    """Whether all layers that `output` depends on must be loaded, i.e. none matches `allow`."""
+    """Whether all layers that `output` depends on come from the initial weights.
+
+    allow: name patterns of the parameters that the initial weights may lack.
+    """
     parts = (*_TRUNK, _HEAD_OF[output])
     names = [name for name in model.state_dict() if name.partition(".")[0] in parts]
     return not any(matches(name, allow) for name in names)
 
 
 def _trained_by(row: dict[str, Any]) -> set[str]:
-    """The outputs that the losses of a label type train."""
+    """Returns the outputs that are trained by `row`, the loss terms of one label type."""
     functions = {term["function"] for term in row.values() if term["weight"]}
     return {name for name, losses in _LOSSES_OF.items() if functions.intersection(losses)}
 
 
 def _without_preserved(table: dict[str, Any], cfg: Config) -> dict[str, dict[str, Any]]:
-    """A table of losses, with the weight 0 for the terms of the preserved outputs."""
+    """Returns a copy of the loss `table` in which the outputs in `cfg.preserve` have weight 0."""
     unused = [function for name in cfg.get("preserve") or () for function in _LOSSES_OF[name]]
     table = {label: dict(row or {}) for label, row in table.items()}
     for row in table.values():
@@ -269,14 +282,20 @@ _DENSE = 0.02  # to train normals, this fraction of the pixels must have neighbo
 
 
 def sharing_features(model: Any, teacher: Any) -> AbstractContextManager[None]:
-    """For copies of 0.11's train.py. It does nothing: each network runs its own encoder."""
+    """Does nothing. Kept for user copies of train.py from version 0.11.
+
+    The model and the teacher each run their own encoder.
+    """
     return nullcontext()
 
 
 def choose_preserved(
     model: MoGe, dataset: MoGeDataset, cfg: Config, saved: Saved | None, say: Callable[[str], None]
 ) -> None:
-    """For copies of 0.10's train.py, whose step can only preserve an output in all images."""
+    """Resolves `cfg.preserve`, by default to the outputs that the data has no labels for.
+
+    Kept for user copies of train.py from version 0.10, which cannot distil on selected images only.
+    """
     cfg.preserve = outputs_to_preserve(model, cfg, saved)
     sets = training_data(dataset, cfg)
     if outputs := outputs_to_protect(model, sets, cfg, saved, say):
@@ -301,7 +320,7 @@ def _unjudged(outputs: list[str], sets: RunData, cfg: Config) -> list[str]:
 
 
 def _shown_by(source: Source) -> Iterator[set[str]]:
-    """Yields the set of outputs with ground truth, for evenly spaced instances of `source`."""
+    """Reads evenly spaced samples of `source`. For each, yields the outputs it has labels for."""
     for name in source.names[:: len(source.names) // _LOOKED_AT + 1]:
         with suppress(OSError, ValueError):  # training replaces and counts unreadable instances
             instance = source.instances.read(name.decode())

@@ -19,10 +19,10 @@ _PROBES = 8  # number of objects to look up by name before searching the whole f
 
 
 def first_images(source: object, names: Iterable[str]) -> Iterator[Image | None]:
-    """Yields each object's front colour view: its file, or the stored ID of the original.
+    """Yields the path of each object's front colour view, or its image ID if `source` is a copy.
 
-    source: a `Renderings` or a `Cache`. Yields None for a user's class, and for copies made by
-    earlier versions.
+    source: a `Renderings` or a `Cache`. Prepared and cached copies store the IDs of their original
+    images. Yields None for older copies without IDs, and for a user's data set class.
     """
     if isinstance(source, Cache):
         return map(load_ids(source.folder), names)
@@ -34,7 +34,7 @@ def first_images(source: object, names: Iterable[str]) -> Iterator[Image | None]
 
 
 def pattern_of(root: str | Path) -> str:
-    """Returns a regular expression for the files in `root` that objects are read from."""
+    """Returns a regular expression that matches the objects' image or array files in `root`."""
     if storage.is_file(Path(root, RECORD)):
         return r"[^/]+\.npy"
     return r"(.+/)?(rgb|normals|mask)_000_[^/]+"

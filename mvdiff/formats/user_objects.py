@@ -31,15 +31,16 @@ BATCH_KEYS |= {"noisy", "t", "latent", "tokens", "target", "snr", "index", "seed
 
 
 class Views(dict[str, dict[str, np.ndarray]]):
-    """The result of `Renderings.read`, plus the item's extra keys and its "path" for the log."""
+    """An object's images, {view: {domain: RGBA}}. `further` holds its extra keys and "path"."""
 
     further: dict[str, Any]
 
 
 class UserObjects:
-    """The objects of FILE.py:NAME, with the interface of `Renderings`.
+    """Reads the objects of a user's data set class FILE.py:NAME, like `Renderings` does for files.
 
-    The constructor reads `domains` for a few of `names`, so that errors show up early.
+    The constructor reads a few of the objects `names`, so that errors show up early.
+    domains: which images it reads for that check ("color", "normal").
     """
 
     def __init__(
@@ -71,7 +72,11 @@ class UserObjects:
     def read(
         self, name: str, needed: dict[str, tuple[str, ...]], place: tuple[float, float] = (0.5, 0.5)
     ) -> Views:
-        """Like `Renderings.read`. Raises ValueError or OSError, naming the item, on failure."""
+        """Returns an object's resized images as {view: {domain: (R, R, 4) uint8 RGBA}}.
+
+        needed: {view: domains to read}. place: the position of a random crop, from 0 to 1.
+        On failure, raises ValueError or OSError with the object's location.
+        """
         item = self._item(name)
         domains = {domain for of_view in needed.values() for domain in of_view}
         pixels, masks = self._arrays(item, domains)

@@ -20,7 +20,7 @@ SIZE_RANGE = (0.4, 0.75)  # minimum and maximum of that fraction
 
 
 def has_alpha(image: Image.Image) -> bool:
-    """Returns whether any pixel has alpha below 255. Many programs write a fully opaque channel."""
+    """Returns whether any pixel has alpha below 255. A fully opaque channel does not count."""
     return bool(np.min(np.asarray(image.convert("RGBA").getchannel("A"))) < 255)
 
 
@@ -41,9 +41,9 @@ def frame_object(
 ) -> np.ndarray:
     """Centres an object in a square image. Returns RGBA (4, size, size) float32 in [0, 1].
 
-    crop_size: target length of the object's longer side, in pixels, or as a fraction of `size` if
-        below 1. With a fraction, an object that is already centred and within `size_range` keeps
-        its framing. -1 always keeps the framing.
+    crop_size: target length of the object's longer side, in pixels. -1 keeps the input's framing.
+        A value between 0 and 1 is a fraction of `size`. In that case, an object that is already
+        centred and has a relative size within `size_range` keeps its framing.
     published: drop the last row and column of the object, as the published sampler does.
     """
     image = image.convert("RGBA") if published else clear_veil(image)
@@ -86,7 +86,9 @@ def read_input(
     size_range: tuple[float, float] = SIZE_RANGE,
     warn: bool = False,
 ) -> dict[str, np.ndarray]:
-    """Converts an input image to the "condition" and "clip" arrays, as `compose` returns them.
+    """Reads and frames an input image. Returns the network inputs "condition" and "clip".
+
+    "condition" is (3, size, size) in [-1, 1], and "clip" is normalized for CLIP, as in training.
 
     path: a file, or an (H, W, 4) uint8 RGBA array.
     assume_foreground: treat an image without alpha as all foreground, with a warning if `warn`.

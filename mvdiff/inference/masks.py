@@ -23,7 +23,10 @@ SOFT = 12  # grey levels per pixel at that width: shadows have a smaller gradien
 
 
 def read_cut_out(path: str | Path) -> np.ndarray:
-    """Reads an image as (H, W, 4) uint8 RGBA. If it is opaque, any mask file supplies the alpha."""
+    """Reads an image as (H, W, 4) uint8 RGBA.
+
+    If the image is opaque and has a mask file, that mask becomes the alpha channel.
+    """
     rgba = read_rgba(path)
     file = find_mask(Path(path)) if rgba[..., 3].min() == 255 else None
     if file:
@@ -77,7 +80,7 @@ def _numbers_of(file: Path) -> str:
 
 
 def is_mask(pixels: np.ndarray) -> bool:
-    """Returns whether an image (H, W, 4) is nearly binary: black and one grey level or white."""
+    """Returns whether an image (H, W, 4) is nearly binary: black plus a single brighter level."""
     levels = pixels[..., :3].max(-1) / max(1, pixels[..., :3].max())
     return levels.min() < 0.1 and ((levels > 0.1) & (levels < 0.9)).mean() < 0.05
 
@@ -103,7 +106,7 @@ def border_of(image: np.ndarray) -> np.ndarray:
 def guess_mask(pixels: np.ndarray) -> tuple[np.ndarray, str]:
     """Segments the largest region of an image (H, W, 3) that differs from the border colour.
 
-    Returns the alpha (H, W) uint8, and a warning about possible errors or "".
+    Returns the alpha (H, W) uint8 and a warning about possible errors, which is "" if none apply.
     """
     lab = cv2.cvtColor(cv2.GaussianBlur(pixels, (5, 5), 0), cv2.COLOR_RGB2LAB).astype(np.float32)
     background = np.median(border_of(lab), 0)

@@ -39,7 +39,7 @@ def open_networks(
 ) -> tuple[Networks, int, torch.dtype | None]:
     """Loads the networks that `args` selects. Returns (networks, image size, autocast dtype).
 
-    rounded: store the UNet's weights in that dtype. The UNet must then run in that precision.
+    rounded: store the UNet's weights in the autocast dtype. It must then run in that precision.
     """
     if args.variant:
         print("--variant has no effect: .fp16 files are found automatically")
@@ -55,7 +55,10 @@ def open_networks(
 
 
 def choose_settings(args: argparse.Namespace, defaults: dict, stored: dict) -> None:
-    """Fills in missing options and prints them. Warns of values that training did not cover."""
+    """Fills in missing sampling options from the checkpoint or the defaults, and prints them.
+
+    Warns about values that the weights were not trained for.
+    """
     lines = [fill_in(args, defaults, stored)]
     for guidance in np.atleast_1d(args.guidance):
         asked = vars(args) | {"guidance": guidance}

@@ -25,7 +25,10 @@ _MESH = ["mesh.ply", "turntable.png"]
 
 
 def item_of(out: Path, name: str, with_mesh: bool, origin: str = "") -> Item:
-    """The files in OUT/NAME, for `Outputs`. origin: a digest of what the views are made from."""
+    """Lists the output files in OUT/NAME as an `Item`.
+
+    origin: a hash of the inputs that the views are generated from.
+    """
     patterns = [f"{glob.escape(name)}/{pattern}" for pattern in _VIEWS]
 
     def unrecorded() -> list[str]:

@@ -4,10 +4,10 @@
     domain                   joint, color or normal
     condition_view           the view that the input image is assumed to show
     crop_size                the object's longer side as a fraction of the image side
-    trained                  what training covered, for `untrained`: "one_step" and "dropout"
-                             (bool), the condition "views", and the smallest and largest object
-                             "sizes". Also the "guidance" that selected the best weights, if it is
-                             neither 1 nor the stored guidance
+    trained                  a dict of what training covered: the flags "one_step" and "dropout",
+                             the input "views", and the smallest and largest object "sizes".
+                             Its "guidance" is the value used to select the best weights. That key
+                             is omitted if the value is 1 or equals the stored guidance
 
 All except `trained` are options of infer.py. Any may be missing, as in published weights.
 
@@ -50,17 +50,20 @@ _SIZE_MARGIN = 0.04  # widens the measured size range, because a small sample mi
 
 
 def from_config(unet_config: dict[str, Any]) -> Settings:
-    """Extracts the settings from a UNet config. Earlier versions stored no other settings."""
+    """Returns the sampling settings in a UNet config, where earlier versions stored all of them."""
     return {key: unet_config[name] for key, name in _IN_CONFIG.items() if name in unet_config}
 
 
 def for_config(settings: Settings) -> dict[str, Any]:
-    """The inverse of `from_config`, for programs that read only the UNet config."""
+    """Converts sampling settings to UNet config entries, for programs that read only the config."""
     return {name: settings[key] for key, name in _IN_CONFIG.items() if key in settings}
 
 
 def size_range(stored: Settings) -> tuple[float, float]:
-    """Returns the size range in which a centred object is not rescaled: roughly as in training."""
+    """Returns the approximate range of object sizes in training, as fractions of the image side.
+
+    A centred object within this range is not rescaled.
+    """
     if "sizes" not in stored.get("trained", {}):
         return SIZE_RANGE
     smallest, largest = stored["trained"]["sizes"]
@@ -92,11 +95,13 @@ def untrained(stored: Settings, asked: Settings) -> list[str]:
 
 
 def guidance_of_run(cfg: Any, resumed: Settings) -> float:
-    """Returns the guidance that a run stores: the largest of `val.guidance`, as published.
+    """Returns the guidance scale for a run's checkpoints: the largest of `val.guidance`.
 
-    resumed: the settings stored in the resumed checkpoint. Their guidance is kept if `val.guidance`
-    is the default or contains it. Version 0.10 stored the first of `val.guidance`, or the guidance
-    of the initial weights.
+    This matches the published code. A resumed run keeps its stored guidance if `val.guidance` has
+    its default value or contains that guidance. (Version 0.10 stored a different value: the first
+    of `val.guidance`, or the guidance of the initial weights.)
+
+    resumed: the settings stored in the resumed checkpoint.
     """
     is_default = cfg.val.guidance == cfg.defaults.val.guidance
     if "guidance" in resumed and (is_default or resumed["guidance"] in cfg.val.guidance):
@@ -111,13 +116,13 @@ def settings_of_run(
     sizes: list[float],
     guidance: float | None = None,
 ) -> Settings:
-    """Returns the settings that a run stores in its checkpoints.
+    """Returns the sampling settings that a run stores in its checkpoints.
 
-    They come from the validation config or, without validation, from the initial weights
-    (`inherited`), and are restricted to what the run trains.
+    They come from the validation config. A run without validation uses `inherited`, the settings of
+    the initial weights. Either way, they are restricted to what the run trains.
 
-    sizes: see `measure_objects`. If empty, the inherited sizes are used.
-    guidance: see `guidance_of_run`.
+    sizes: object sizes as fractions of the image side. If empty, the inherited sizes are used.
+    guidance: if given, the guidance scale to store, from `guidance_of_run`.
     """
     if is_validated:
         settings = {"steps": cfg.val.steps, "guidance": cfg.val.guidance[0], "eta": cfg.val.eta}
@@ -173,9 +178,10 @@ def measure_objects(dataset: Any) -> list[float]:
 
 
 def validate_as_trained(cfg: Any, settings: Settings, log: "Logger") -> None:
-    """Restricts `val.steps` and `val.guidance`, which select the best weights, to trained values.
+    """Sets `val.steps` and `val.guidance` to 1 if the run does not train for other values.
 
-    A value given on the command line is kept, with a warning.
+    These two options affect which weights are selected as the best. A value given on the command
+    line is kept, with a warning.
     """
     if cfg.val.steps != settings["steps"] and "steps" not in cfg.val.typed:
         cfg.val.steps = settings["steps"]

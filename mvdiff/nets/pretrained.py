@@ -1,7 +1,9 @@
-"""Find, read and load weights without common/, for plain.py. Identical in all five folders.
+"""Finds, reads and loads weight files. It does not import common/, so that plain.py can use it.
 
 A bad file raises an OSError or a ValueError with a one-line message. Loading executes no code from
 the file, although PyTorch before 2.6 cannot guarantee that: see `_RISK`.
+
+The file is identical in all five folders.
 """
 
 import argparse
@@ -36,7 +38,10 @@ SCALAR: Any = np.float64(0).__reduce__()[0]
 
 
 def _scalar_in(module: str) -> Callable[..., Any]:
-    """Returns NumPy's scalar constructor as `module`.scalar, its name in NumPy 1 or 2 pickles."""
+    """Returns a wrapper of NumPy's scalar constructor, named `module`.scalar, for unpickling.
+
+    NumPy 1 and NumPy 2 pickle this constructor under different module names.
+    """
 
     def scalar(*arguments: Any) -> Any:
         return SCALAR(*arguments)

@@ -46,7 +46,7 @@ def config_name(part: str) -> str:
 
 
 def part_of(config: dict) -> str | None:
-    """Returns the pipeline part that a config.json describes, or None if no key identifies it."""
+    """Returns the component (unet, vae or image_encoder) that a config.json describes, or None."""
     return next((part for key, part in _KEY_OF.items() if key in config), None)
 
 

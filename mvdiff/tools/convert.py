@@ -93,7 +93,10 @@ def main() -> None:
 
 
 def _official_needs(unet: UNet, inference: dict[str, Any], size: int) -> list[str]:
-    """Returns the settings for the official pipeline that differ from the published model's."""
+    """Returns the settings that a user must pass to the official pipeline to run these weights.
+
+    Only settings that differ from those of the published model are listed.
+    """
     needs = []
     if inference.get("steps", UNet.steps) != UNet.steps:
         needs.append(f"num_inference_steps={inference['steps']}")

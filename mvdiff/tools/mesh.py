@@ -4,15 +4,15 @@ python mvdiff/tools/mesh.py views/owl --out owl.glb
 python mvdiff/tools/mesh.py views/owl --out owl.ply --truth scan.ply
 python mvdiff/tools/mesh.py renders/spo/spot_pose000 --out spot.ply --truth spot.obj --truth_up y
 
-The folder is one that infer.py wrote, with or without --published, or a rendered training object.
-The mesh has the front camera's axes: x right, y up, z towards the viewer. The origin is at the
-centre of the images, which are 1.35 units wide. It needs requirements-meshes.txt.
+The input folder is an output of infer.py (with or without --published) or a rendered training
+object. The mesh has the front camera's axes: x right, y up, z towards the viewer. The origin is at
+the centre of the images, which are 1.35 units wide. This tool needs requirements-meshes.txt.
 To get the `visual.vertex_colors` of a .glb in trimesh, load it with skip_materials=True.
 
-The axes of the normals are detected. Without colour images the mesh is grey, and without normals it
-follows only the silhouettes. Vertex colours are sRGB, but linear in a .glb, as glTF requires. The
-grid's longest side has 48 cells for views of 64 pixels, 96 for 256, and 136 for 512 or more. Views
-below 256 pixels are smoothed more.
+The normals' coordinate frame is detected automatically. Without colour images the mesh is grey, and
+without normals it follows only the silhouettes. Vertex colours are sRGB, but linear in a .glb, as
+glTF requires. The voxel grid's longest side has 48 cells for views of 64 pixels, 96 for 256, and
+136 for 512 or more. Views below 256 pixels are smoothed more.
 
 --truth prints two metrics. Chamfer distance: the average of the two mean distances, not squared,
 between 100,000 points on each surface, divided by the ground truth's longest side. Volume IoU: on

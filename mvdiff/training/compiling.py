@@ -1,4 +1,4 @@
-"""The region that `compile=true` compiles: the UNet. The frozen encoders stay eager."""
+"""Applies torch.compile to the UNet, for `compile=true`. The frozen encoders stay eager."""
 
 from collections.abc import Callable
 
@@ -8,7 +8,7 @@ from common.training.compiling import can_compile, report_failures
 
 
 def compile_regions(state: TrainState, cfg: Config, tell: Callable[[str], None]) -> None:
-    """Compiles the regions if `cfg.compile` is enabled.
+    """Compiles the UNet if `cfg.compile` is enabled.
 
     tell: the logging function. It is also called later in the run if compilation fails.
     """

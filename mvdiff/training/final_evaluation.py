@@ -1,6 +1,7 @@
-"""Scores a run's UNet with infer.py's sampling settings. Validation may use a different guidance.
+"""Final evaluation of a run: scores the UNet with infer.py's sampling settings.
 
-The comparison is in common/scoring/refinement_ablation.py.
+Validation may use a different guidance scale. common/scoring/refinement_ablation.py compares the
+scores.
 """
 
 from collections.abc import Callable
@@ -24,7 +25,10 @@ from ..weights import read_trained
 def final_evaluation(
     state: TrainState, frozen: Frozen, objects: MultiViewDataset, cfg: Config, root: str | None
 ) -> Refinement:
-    """root: the weights folder of the initial UNet; None if the run starts from a checkpoint."""
+    """Returns the callbacks that score the UNet on `objects` at the end of a run.
+
+    root: the weights folder of the initial UNet; None if the run starts from a checkpoint.
+    """
     device = next(state.model.parameters()).device
     usual = DEFAULTS | from_config(state.config)
 

@@ -1,4 +1,7 @@
-"""A resumed run loads its frozen parts from its own pipeline/ folder, regardless of `parts`."""
+"""Keeps the option `parts` consistent with the frozen components that a resumed run loads.
+
+Such a run takes its VAE, image encoder and scheduler from its pipeline/ folder, not from `parts`.
+"""
 
 from common.config import Config
 from common.run import Run
@@ -8,10 +11,10 @@ from ..weights import has_same_weights, part_file, parts_in
 
 
 def keep_options(cfg: Config, run: Run) -> None:
-    """Resets entries of `cfg.parts` that will not be loaded to the resumed run's stored values.
+    """On resume, resets ignored entries of `cfg.parts` to the values stored with the run.
 
-    config.yaml then names the weights that are actually in use. If a run in the same workspace is
-    given different weights, the entry is left unchanged, so that `Run` raises an error.
+    config.yaml then names the weights that are actually in use. Exception: if the user changes the
+    weights of a run in the same workspace, the new entry stays, so that `Run` raises an error.
     """
     if not (run.resumed_folder and run.saved):
         return

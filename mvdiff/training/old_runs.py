@@ -11,10 +11,11 @@ _LAST = f"{_BEST}/checkpoint/latest.pt"
 
 
 def keep_init(cfg: Config) -> bool:
-    """Resets `init` to the first stage's best weights if the resumed second stage began with them.
+    """Lets a resumed stage-2 run keep its original `init`, the best weights of stage 1.
 
-    Returns whether this is such a run. Call it before creating `Run`, or repeating a command with
-    `checkpoint=none` would restart the run.
+    That was the default up to version 0.14; joint.yaml now names the last weights of stage 1.
+    Returns whether `init` was reset. Call this before creating `Run`: otherwise, repeating a
+    command with `checkpoint=none` would restart the run.
     """
     if cfg.init != _LAST or "init" in cfg.typed:
         return False

@@ -1,4 +1,4 @@
-"""Checks the poses of a sequence without depth against its images.
+"""Checks camera poses against feature matches, for sequences that have no depth.
 
 The match of a point in another view must lie on the part of its epipolar line that is in front of
 both cameras.
@@ -12,7 +12,10 @@ NEAR = 0.01  # largest distance of an inlier from the epipolar line, in image wi
 
 
 def misses(frames: Frames, match: Match) -> np.ndarray:
-    """Returns each match's distance (n,), in image widths, to its valid epipolar segment."""
+    """Returns the distance (n,) of each matched point from its epipolar line, in image widths.
+
+    Only the part of the line that is in front of both cameras counts.
+    """
     first = frames(match.a)
     second = frames(match.b)
     motion = np.linalg.inv(second.pose) @ first.pose

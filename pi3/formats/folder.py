@@ -38,7 +38,7 @@ def to_opencv(pose: np.ndarray, direction: str, axes: str) -> np.ndarray:
 
 
 def from_opencv(pose: np.ndarray, direction: str, axes: str) -> np.ndarray:
-    """The inverse of `to_opencv`."""
+    """Converts a camera-to-world pose (4, 4) in OpenCV axes to the given `direction` and `axes`."""
     pose = pose @ AXES[axes].T
     return np.linalg.inv(pose) if direction == "world_to_camera" else pose
 
@@ -53,7 +53,7 @@ def check_form(depth_scale: float, poses: str, axes: str) -> None:
 
 
 def is_sequence(folder: Path) -> bool:
-    """Whether `folder` has color/, or has pose/ and an image folder with another common name."""
+    """Whether `folder` is a sequence: it has color/, or both pose/ and an image folder."""
     if storage.is_dir(folder / "color"):
         return True
     return storage.is_dir(folder / "pose") and part_of(folder, COLOUR) is not None
@@ -68,7 +68,11 @@ def read_files(
     half_pixel: bool = False,
     camera_name: str | None = None,
 ) -> Frame:
-    """Reads a frame listed by `RGBDFolder.frames_in`, leaving depth unit and pose as stored."""
+    """Reads a frame's image, depth, intrinsics and pose from the sequence `folder`.
+
+    Neither the depth unit nor the pose convention is converted.
+    name: the name of the pose file, without .txt.
+    """
     photo = folder / image_name
     camera = camera_of(folder, photo.stem, None, half_pixel, photo, camera_name)
     if camera.depth_scale not in (None, depth_scale):
@@ -173,7 +177,10 @@ class RGBDFolder(sampling.Reader):
         return frame._replace(pose=pose)
 
     def is_stretched(self, item: int) -> bool:
-        """Whether depth is rescaled per frame to its full range, judging by a few readable maps."""
+        """Whether sequence `item` has depth maps that were each rescaled to their dtype's range.
+
+        Only a few readable maps are checked.
+        """
         folder = self.sequences[item]
         maps = some_stored([folder / depth for _, depth, _ in self.usable(item) if depth])
         return bool(maps) and all(map(is_stretched, maps))

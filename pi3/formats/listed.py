@@ -1,4 +1,4 @@
-"""Base class and helpers for the readers of benchmark data sets, whose frames are file lists."""
+"""Base class and helpers for benchmark readers, which describe each frame by a list of files."""
 
 import os
 from bisect import bisect_left
@@ -41,7 +41,7 @@ class ListedFrames(sampling.Reader):
         raise NotImplementedError
 
     def split_lists(self) -> list[Path]:
-        """Files or folders that name the sequences of the split, if the layout has any."""
+        """Returns the files or folders that list the split's sequences, or [] if there are none."""
         return []
 
     def subfolders(self, *parts: str) -> list[Path]:

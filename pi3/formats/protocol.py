@@ -41,7 +41,7 @@ def open_benchmark(benchmark: Benchmark) -> Reader:
 
 
 def list_sequences(benchmark: Benchmark, reader: Reader) -> list[int]:
-    """Returns the indices of the reader's sequences that are in the benchmark, in its order."""
+    """Returns the reader's indices of the benchmark's sequences, in the benchmark's order."""
     protocol = benchmark.protocol
     folders = reader.sequences
     items = [i for i in range(len(reader)) if re.fullmatch(protocol.sequences, folders[i].name)]
@@ -93,7 +93,7 @@ def choose_frames(benchmark: Benchmark, reader: Reader) -> dict[int, list[int]]:
 def read_views(
     reader: Reader, item: int, frames: list[int], args: Namespace
 ) -> tuple[dict[str, np.ndarray], list[np.ndarray]]:
-    """Reads `frames`, all resized like the first one. Returns (scene, depth maps).
+    """Reads `frames` of sequence `item`, all resized like the first. Returns (scene, depth maps).
 
     scene: "images" (N, H, W, 3) float32 in 0..255, "depth" (N, H, W), "intrinsics" (N, 3, 3) and
     "poses" (N, 4, 4). The depth maps have their original size, and the list is empty unless depth
@@ -129,9 +129,9 @@ def read_views(
 
 
 def size_at(source: tuple[int, ...], width: int) -> tuple[int, int]:
-    """Returns the size (width, height) for scaling `source` to `width`, in multiples of PATCH.
+    """Scales the image size `source` to `width`. Returns (width, height) in multiples of PATCH.
 
-    The height is computed from `width` before that is rounded down.
+    The height is computed from the requested `width`, not from the rounded-down one.
     """
     rows = round(source[1] * width / source[0] / PATCH)
     return max(1, width // PATCH) * PATCH, max(1, rows) * PATCH

@@ -31,8 +31,8 @@ UNKNOWN = 65535
 class SevenScenes(ListedFrames):
     """Rooms filmed with a Kinect; depth in millimetres, valid up to 10 m.
 
-    overflow: also register pixels of unknown depth (65535), as the published evaluation does. Some
-    of them wrap around to a few centimetres and then count as ground truth.
+    overflow: also reproject pixels of unknown depth (65535), as the published evaluation does. Some
+    of them overflow uint16, become a few centimetres, and then count as ground truth.
     """
 
     sought = "7-Scenes scene with TrainSplit.txt and TestSplit.txt"

@@ -46,7 +46,7 @@ def after_tag(path: Path) -> bytes:
 
 
 def read_dpt(path: Path) -> np.ndarray:
-    """Depth (H, W) float32."""
+    """Reads a Sintel .dpt file as a depth map (H, W) float32."""
     data = after_tag(path)
     with blame(path, "truncated file"):
         width, height = struct.unpack_from("<ii", data)

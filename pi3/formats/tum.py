@@ -1,5 +1,7 @@
-"""TUM's RGB-D sequences as downloaded, for their trajectories: rgbd_dataset_freiburg3_NAME/{rgb/,
-rgb.txt, groundtruth.txt}. To train on them with depth, use `tools/data.py convert`.
+"""Reads images and poses, but no depth, from TUM's RGB-D sequences as downloaded.
+
+A sequence is rgbd_dataset_freiburg3_NAME/{rgb/, rgb.txt, groundtruth.txt}. To train with depth,
+use `tools/data.py convert`.
 """
 
 from functools import partial

@@ -59,8 +59,9 @@ class LabelledFrame(Frame):
 class UserClass(sampling.Reader):
     """Reader for the sequences of FILE.py:NAME.
 
-    kind: the config section, for messages. The other arguments are as in `RGBDFolder`. Raises
-    ValueError if an option that applies only to files is set.
+    kind: the name of the data set's config section, for messages.
+    for_files: options that apply only to file readers. Setting one raises ValueError.
+    The other arguments are as in `RGBDFolder`.
     """
 
     choose = staticmethod(sampling.video_frames)
@@ -170,7 +171,7 @@ class UserClass(sampling.Reader):
         return self._flag(item, "has_depth")
 
     def depth_flags(self) -> list[bool]:
-        """Returns `has_depth` for the probed sequences only."""
+        """Returns `has_depth` for only the few sequences that the constructor has read."""
         return [flags["has_depth"] for flags in self.probed]
 
     def with_normals(self, item: int) -> bool:
@@ -180,7 +181,7 @@ class UserClass(sampling.Reader):
         return self._flag(item, "in_metres") if self.metres is None else self.metres
 
     def has_metres(self) -> bool:
-        """Whether one of the probed sequences has depth in metres."""
+        """Whether any of the few sequences that the constructor has read has depth in metres."""
         with_depth = [flags for flags in self.probed if flags["has_depth"]]
         if self.metres is None:
             return any(flags["in_metres"] for flags in with_depth)
@@ -245,7 +246,10 @@ def _flags_of(values: Item) -> dict[str, bool]:
 
 
 def _depth_of(values: Item, has_depth: bool) -> np.ndarray:
-    """Returns the masked depth in its original dtype, because the dtype determines the unit."""
+    """Returns a frame's depth (H, W), with 0 outside its valid mask.
+
+    The dtype is kept, because it determines the unit: `depth_scale` applies only to integers.
+    """
     stored = values.value("depth")
     size = (values.sizes["H"], values.sizes["W"])
     depth = np.zeros(size, np.float32)

@@ -39,7 +39,11 @@ class Bonn(DepthVideos):
 
 
 class KITTI(DepthVideos):
-    """val/DRIVE/proj_depth/groundtruth/image_02/NAME.png and DATE/DRIVE/image_02/data/NAME.png."""
+    """KITTI's validation drives.
+
+    Depth maps: val/DRIVE/proj_depth/groundtruth/image_02/NAME.png.
+    Images: DATE/DRIVE/image_02/data/NAME.png.
+    """
 
     sought = "drive val/DATE_drive_NUMBER_sync of KITTI's data_depth_annotated.zip"
     depth_scale = 256.0

@@ -58,7 +58,10 @@ class Cameras(NamedTuple):
         return np.c_[self._focals()[:, None] * np.ones(2) * self.stretch, centre]
 
     def with_lenses(self, lenses: np.ndarray) -> "Cameras":
-        """Returns a copy with `lenses` (N, 4). A camera's views share one focal parameter."""
+        """Returns a copy with the intrinsics `lenses` (N, 4): fx, fy, cx, cy per view.
+
+        The views of one camera share a single focal length parameter.
+        """
         camera = self._cameras()
         focal = medians(np.sqrt(np.abs(lenses[:, 0] * lenses[:, 1])), camera.tolist())
         first_views = np.unique(camera, return_index=True)[1]
@@ -86,7 +89,10 @@ class Sights(NamedTuple):
         return sums / np.maximum(counts, 1)[:, None]
 
     def rays(self, lenses: np.ndarray) -> np.ndarray:
-        """Returns ray directions (n, 3) with z = 1 in camera coordinates, for `lenses` (N, 4)."""
+        """Returns the observations' rays (n, 3) in camera coordinates, with z = 1.
+
+        lenses: (N, 4), fx, fy, cx, cy of each view.
+        """
         focal, centre = np.hsplit(lenses[self.view], 2)
         return np.c_[(self.place - centre) / focal, np.ones(len(focal))]
 
@@ -286,7 +292,11 @@ class _NormalEquations:
         self.slope += weights * errors
 
     def reduce(self, damping: float) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-        """Returns the Schur complement H - W' V^-1 W, `root` (P, 3, 3), and `root` @ W."""
+        """Eliminates the points from the damped normal equations.
+
+        Returns the Schur complement H - W' V^-1 W, the inverse Cholesky factors `root` (P, 3, 3)
+        of V, and `root` @ W.
+        """
         V = self.V * (1 + damping * np.eye(3)) + 1e-9 * np.eye(3)
         root = np.linalg.inv(np.linalg.cholesky(V))  # V^-1 = root' root
         blocks = root.repeat(self.lengths, 0) @ self.W
@@ -328,7 +338,10 @@ class _NormalEquations:
 
 
 def logarithms(cameras: Cameras, focal: float | np.ndarray) -> np.ndarray:
-    """Returns log ratios of depth scales and focal lengths to the network's, in `move`'s layout."""
+    """Returns the prior's residuals: log depth scales, and log(focal length / network's `focal`).
+
+    The vector is ordered like the update vector of `move`, with zeros for the poses.
+    """
     changes = np.zeros((len(cameras.scale), 7))
     changes[:, 6] = np.log(cameras.scale)
     return np.r_[changes.ravel(), np.log(cameras.focal / focal)]

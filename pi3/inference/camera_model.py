@@ -39,12 +39,12 @@ _GIVE_INTRINSICS = "pass the intrinsics to Pi3X with --conditions"
 
 
 def guess_lenses(centred: np.ndarray, camera: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-    """Returns a plain lens (N, 4) per view, and a mask (N,) of the rough guesses.
+    """Returns initial intrinsics (N, 4) with square pixels and a central principal point.
 
-    centred: the network's lenses, fitted with a central principal point.
-    camera: (N,), the camera index of each view. Views of one camera get the same lens.
+    Also returns a mask (N,) of the rough guesses: views where the network's fx and fy disagree.
 
-    A guess is rough if the network's fx and fy disagree.
+    centred: (N, 4), the network's fx, fy, cx, cy, fitted with a central principal point.
+    camera: (N,), the camera index of each view. Views of one camera get the same intrinsics.
     """
     shared = medians(centred, camera.tolist())
     is_rough = aspect_of(shared) > _MOST_ASPECT
@@ -54,7 +54,11 @@ def guess_lenses(centred: np.ndarray, camera: np.ndarray) -> tuple[np.ndarray, n
 
 
 def focal_errors(camera: np.ndarray, is_rough: np.ndarray, is_known: np.ndarray) -> np.ndarray:
-    """The expected error (C,) of each camera's focal length. The arguments are (N,)."""
+    """Returns the expected relative error (C,) of each camera's initial focal length.
+
+    The arguments are (N,): each view's camera index, whether its focal length is a rough guess, and
+    whether its intrinsics were given.
+    """
     is_anchor = (camera == 0) & ~is_rough & ~is_known.any()
     errors = np.empty(camera.max() + 1)
     errors[camera] = np.where(is_anchor, FOCAL_ERROR, OTHER_FOCAL_ERROR)
@@ -63,10 +67,13 @@ def focal_errors(camera: np.ndarray, is_rough: np.ndarray, is_known: np.ndarray)
 
 
 def confirmed_error(own: Cameras, plain: Cameras, sights: Sights) -> float | None:
-    """Returns the median reprojection error in pixels with the network's `own` lenses, or None.
+    """Returns the median reprojection error of `own` in pixels, or None if the matches reject it.
 
-    None means that the matches do not confirm these lenses. They are confirmed if the error is
-    below half of the error with `plain` lenses, or if it is small and about as low as that error.
+    own: cameras with the network's intrinsics.
+    plain: the same cameras with square pixels and a central principal point.
+
+    A small error is accepted if it is about as low as that of `plain`, or lower. A larger error
+    must be below half that of `plain`.
     """
     error = _reprojection_error(own, sights)
     moved = np.linalg.norm(sights.place - sights.means(sights.place)[sights.point], axis=1)
@@ -83,7 +90,7 @@ def _reprojection_error(cameras: Cameras, sights: Sights) -> float:
 
 
 def confirmed_depth_error(error: float) -> float:
-    """Returns the expected relative depth error, given the result of `confirmed_error`.
+    """Returns the expected relative depth error, given the median reprojection `error` in pixels.
 
     Loosely constrained depth would absorb the noise of the matches. Cameras that only rotate would
     then get a spurious translation and wrong intrinsics.
@@ -92,9 +99,10 @@ def confirmed_depth_error(error: float) -> float:
 
 
 def misfits(cameras: Cameras, points: np.ndarray, sights: Sights, is_rough: bool) -> list[str]:
-    """Returns warnings if plain lenses fit the adjusted cameras poorly, as with zoom or stretch.
+    """Returns warnings if the matches suggest a zoom or stretched images.
 
-    is_rough: whether `guess_lenses` marked any view as a rough guess.
+    The default camera model (one focal length per camera, square pixels) cannot represent either.
+    is_rough: whether the network's fx and fy disagree in any view. This adds a warning too.
     """
     lines = []
     if is_rough:
@@ -168,8 +176,9 @@ def undetermined(
 
 
 def drifts(lenses: np.ndarray, camera: np.ndarray) -> list[str]:
-    """Returns a warning if the confirmed `lenses` (N, 4) vary in focal length within one camera.
+    """Returns a warning if the focal length varies between the views of one camera, as in a zoom.
 
+    lenses: (N, 4), the network's fx, fy, cx, cy, after the matches have confirmed them.
     camera: (N,), the camera index of each view.
     """
     focal = np.sqrt(lenses[:, 0] * lenses[:, 1])

@@ -121,8 +121,10 @@ def _align(out: dict[str, np.ndarray], before: dict[str, np.ndarray], start: int
 
 
 def _similarity(source: np.ndarray, target: np.ndarray) -> tuple[float, np.ndarray, np.ndarray]:
-    """As `umeyama`, but the scale is the ratio of the two spreads (Horn 1987). Noise biases a
-    least-squares scale low, so the scene would shrink with every chunk.
+    """Returns the similarity transform (scale, R, t) that maps points `source` to `target`.
+
+    The scale is the ratio of the two point sets' standard deviations (Horn 1987). Noise makes the
+    least-squares scale of `umeyama` too small, so the scene would shrink with every chunk.
     """
     source = source.astype(np.float64)
     target = target.astype(np.float64)
@@ -138,7 +140,10 @@ def world_points(out: dict[str, np.ndarray], view: int, mask: np.ndarray) -> np.
 
 
 def surest(out: dict[str, np.ndarray]) -> np.ndarray:
-    """Returns the mask (N, H, W) for alignment: `usable` points, else the most confident 10 %."""
+    """Returns the mask (N, H, W) of the points used to align chunks: confident and off depth edges.
+
+    If fewer than 10 points qualify, takes the most confident 10 % instead.
+    """
     mask = usable(out, confidence=0.05, edge="depth")
     if mask.sum() >= 10 or "conf" not in out:
         return mask

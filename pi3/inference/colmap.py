@@ -73,9 +73,13 @@ def views_of(
     size: tuple[int, int],
     whole: tuple[int, ...] | None = None,
 ) -> list[_View]:
-    """Returns a `_View` for each image in `shapes`, which the network saw at `size`.
+    """Returns each image's file name, camera, full size and the size of the crop the network saw.
 
-    Images share a camera if they have the same size, in either orientation, and equal `_lens_of`.
+    Images share a camera if they have the same size (in either orientation) and the same EXIF
+    camera and zoom tags.
+
+    shapes: {name: original shape} of the images.
+    size: the network's input (width, height).
     whole: the shape of the images that were not cropped; by default that of the first image.
     """
     whole = whole or next(iter(shapes.values()))
@@ -113,13 +117,13 @@ def _ascii_names(names: list[str]) -> dict[str, str]:
 
 
 def project_item(folder: Path) -> Item:
-    """Returns the `Item` for a COLMAP project.
+    """Lists the output files of a COLMAP project as an `Item`.
 
     It covers every file in images/ and sparse/0/, since leftovers would mix with the new project.
     """
 
     def unrecorded() -> list[str]:
-        """Earlier versions listed their files in files.json."""
+        """Lists the result files of older versions, which recorded them in files.json."""
         return ["files.json", *read_json(folder / "files.json")]
 
     return Item("project", (), ["images/[!.]*", "sparse/0/[!.]*"], unrecorded)
@@ -200,7 +204,7 @@ def _write_upright(path: Path, image: np.ndarray, file: Path | None) -> None:
 
 
 def _shared_lenses(views: Sequence[_View], scene: dict[str, np.ndarray]) -> np.ndarray:
-    """Returns each view's lens (N, 4), in pixels of the full image.
+    """Returns each view's fx, fy, cx, cy (N, 4) in full-image pixels, relative to the image centre.
 
     If the intrinsics differ only by the network's noise, each camera gets a single focal length:
     the median over its views and both axes.

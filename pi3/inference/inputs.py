@@ -42,7 +42,7 @@ def find_inputs(paths: list[Path]) -> list[Path]:
 
 
 def count_inputs(paths: list[Path], interval: int | None) -> int:
-    """How many images `read_inputs` gives, unless some are damaged."""
+    """Returns the number of input images or sampled video frames, including any damaged ones."""
     if is_video(paths):
         return len(range(0, VideoReader(paths[0], square_pixels=True).count(), interval or 10))
     if not any(path.exists() for path in paths):
@@ -96,10 +96,10 @@ def files_by_name(paths: list[Path], interval: int | None) -> dict[str, Path]:
 
 
 def whole_shape(first: tuple[int, ...], fixed: tuple[int, int] | None) -> tuple[int, ...]:
-    """Returns the image shape that needs no cropping.
+    """Returns the reference image shape. Images of other shapes are cropped to its aspect ratio.
 
-    This is `first`, the first image's shape, unless an ONNX file has a `fixed` (height, width) with
-    another aspect ratio.
+    Normally this is `first`, the first image's shape. If an ONNX file has a `fixed` input size
+    (height, width) with another aspect ratio, it is (height, width, 3).
     """
     if fixed is None:
         return first

@@ -25,7 +25,7 @@ _LEAST_GAIN = 1e-3  # minimum reduction in misfit to accept an off-centre princi
 
 
 def sure_points(out: dict[str, np.ndarray]) -> Iterator[np.ndarray]:
-    """Yields each view's local points (h, w, 3), with NaN where transparent or not `confident`."""
+    """Yields each view's local points (h, w, 3), with NaN at transparent or unconfident pixels."""
     for view, points in enumerate(out["local_points"]):  # one view at a time, to save memory
         mask = np.ones(points.shape[:2], bool)
         if "conf" in out:
@@ -38,9 +38,9 @@ def sure_points(out: dict[str, np.ndarray]) -> Iterator[np.ndarray]:
 def fit_intrinsics(points: Iterable[np.ndarray]) -> tuple[np.ndarray, np.ndarray]:
     """Fits intrinsics to N point maps (h, w, 3). Returns intrinsics (N, 3, 3) and misfits (N,).
 
-    The misfit is the mean distance between the points and their unprojected depth, relative to
-    their distance from the camera. The principal point is the image centre, unless freeing it
-    halves the misfit. NaN points are ignored.
+    The misfit is the mean distance between a point and the unprojection of its depth, divided by
+    the point's distance from the camera. The principal point is fixed at the image centre, and is
+    fitted only if that halves the misfit. NaN points are ignored.
     """
     intrinsics, misfits = [], []
     for view in map(torch.from_numpy, points):
@@ -70,7 +70,10 @@ def known_intrinsics(given: Given | None) -> list[np.ndarray | None] | None:
 
 
 def with_known(intrinsics: np.ndarray, known: Known) -> tuple[np.ndarray, np.ndarray]:
-    """Returns `intrinsics` (N, 3, 3) with the `known` ones substituted, and their mask (N,)."""
+    """Returns a copy of `intrinsics` (N, 3, 3) with the `known` ones filled in.
+
+    Also returns the mask (N,) of the views with known intrinsics.
+    """
     intrinsics = intrinsics.astype(np.float64)
     mask = np.zeros(len(intrinsics), bool)
     for view, K in entries("intrinsics", known, len(intrinsics)):
@@ -82,7 +85,10 @@ def with_known(intrinsics: np.ndarray, known: Known) -> tuple[np.ndarray, np.nda
 def with_intrinsics(
     out: dict[str, np.ndarray], intrinsics: np.ndarray, depth: np.ndarray
 ) -> dict[str, np.ndarray]:
-    """Returns `out` with "intrinsics" (N, 3, 3), and points unprojected from `depth` (N, h, w)."""
+    """Returns a copy of `out` with `intrinsics` (N, 3, 3) added and the points recomputed.
+
+    The new local and world points are unprojected from `depth` (N, h, w).
+    """
     intrinsics = intrinsics.astype(np.float32)
     local = unproject(torch.from_numpy(depth), torch.from_numpy(intrinsics))
     world = transform(torch.from_numpy(out["camera_poses"]), local)
@@ -90,14 +96,20 @@ def with_intrinsics(
 
 
 def lenses_of(intrinsics: np.ndarray, grid: Sequence[int], size: np.ndarray) -> np.ndarray:
-    """Converts `intrinsics` (N, 3, 3) for point maps of size `grid` (w, h) to lenses (N, 4)."""
+    """Converts `intrinsics` (N, 3, 3) in point map pixels to fx, fy, cx, cy (N, 4) in image pixels.
+
+    grid: the point maps' (width, height). The returned cx, cy are relative to the image centre.
+    """
     focal = intrinsics[:, [0, 1], [0, 1]]
     centre = intrinsics[:, :2, 2] - np.subtract(grid, 1) / 2
     return np.c_[focal * size / grid, centre * size / grid]
 
 
 def intrinsics_of(lenses: np.ndarray, grid: Sequence[int], size: np.ndarray) -> np.ndarray:
-    """The inverse of `lenses_of`."""
+    """Converts fx, fy, cx, cy (N, 4) in image pixels to intrinsics (N, 3, 3) in point map pixels.
+
+    This is the inverse of `lenses_of`.
+    """
     intrinsics = np.tile(np.eye(3), (len(lenses), 1, 1))
     intrinsics[:, [0, 1], [0, 1]] = lenses[:, :2] * grid / size
     intrinsics[:, :2, 2] = lenses[:, 2:] * grid / size + np.subtract(grid, 1) / 2
@@ -105,7 +117,7 @@ def intrinsics_of(lenses: np.ndarray, grid: Sequence[int], size: np.ndarray) -> 
 
 
 def plain_lenses(focal: np.ndarray) -> np.ndarray:
-    """Plain lenses (N, 4) of these focal lengths (N,)."""
+    """Returns fx, fy, cx, cy (N, 4) with fx = fy = `focal` (N,) and a central principal point."""
     return np.outer(focal, [1, 1, 0, 0])
 
 
@@ -129,9 +141,10 @@ def simplest(
     size: np.ndarray,
     tolerance: float,
 ) -> np.ndarray:
-    """Returns the simplest lenses (N, 4) that are within `tolerance` of the per-view lenses `own`.
+    """Returns the simplest intrinsics (N, 4) within `tolerance` of the per-view intrinsics `own`.
 
-    Tries `plain`, then one shared lens per camera and orientation, and falls back to `own`.
+    First tries `plain` (square pixels, central principal point), then the median of `own` per
+    camera and orientation. If neither is close enough, returns `own`.
     tolerance: in units of the focal length.
     """
     shared = medians(own, [(camera, *it) for camera, it in zip(cameras, size, strict=True)])
@@ -142,13 +155,16 @@ def simplest(
 
 
 def _difference(lenses: np.ndarray, others: np.ndarray, size: np.ndarray) -> np.ndarray:
-    """Returns the RMS distance (N,) over the image between the two lenses' rays at z = 1."""
+    """Compares two sets of intrinsics (N, 4) by the rays that they give each pixel.
+
+    Returns the distance (N,) between the rays at z = 1, as an RMS over the image.
+    """
     slope = 1 / lenses[:, :2] - 1 / others[:, :2]
     offset = lenses[:, 2:] / lenses[:, :2] - others[:, 2:] / others[:, :2]
     return np.sqrt((np.square(slope * size) / 12 + np.square(offset)).sum(1))
 
 
 def aspect_of(lenses: np.ndarray) -> np.ndarray:
-    """(N,): the larger of fx / fy and fy / fx."""
+    """Returns the larger of fx / fy and fy / fx for each view, as (N,)."""
     focal = np.abs(lenses[:, :2])
     return focal.max(1) / focal.min(1)

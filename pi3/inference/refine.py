@@ -55,7 +55,7 @@ def refine(
 
     images: each (H, W, 3) uint8.
     camera_ids: views with equal ids share a focal length. By default, equal-sized images do.
-    whole: the shape of the images that the network saw uncropped; by default the first one's.
+    whole: the shape of the images that the network saw uncropped; by default the first image's.
     intrinsics: (3, 3) for each view's point map, with None where unknown. Known ones stay fixed.
     warn: called with a message if the camera model does not fit, or if the images do not determine
         a focal length. None skips these checks and saves their time.
@@ -173,8 +173,8 @@ def find_sights(
 
     size: image width and height, shared or per view.
     depth: (N, h, w).
-    focal: one shared focal length, one per view, or lenses (N, 4).
-    is_calibrated: see `find_links`.
+    focal: one shared focal length, one per view, or fx, fy, cx, cy per view (N, 4).
+    is_calibrated: verify matches with an essential matrix if true, else with a fundamental matrix.
     """
     first = np.cumsum([0] + [len(places) for places, _ in features])  # index offset of each image
     places = np.concatenate([places for places, _ in features])
@@ -203,7 +203,10 @@ def find_sights(
 
 
 def pixels(places: np.ndarray, size: np.ndarray, shape: tuple[int, ...]) -> np.ndarray:
-    """Maps positions in images of `size` to (column, row) (2, n) in maps of `shape` (N, h, w)."""
+    """Converts keypoint positions (n, 2) in images of `size` to pixel indices in the point maps.
+
+    shape: the point maps' (N, h, w). Returns the columns and rows as (2, n).
+    """
     return (places * shape[:0:-1] / size).astype(int).T
 
 
@@ -286,5 +289,8 @@ forward_patches(__name__, _bundle)
 
 
 def is_wanted(asked: bool | None, checkpoint: str, views: int) -> bool:
-    """For programs of released versions; the scripts ask the weights, by `settings.refines`."""
+    """Returns whether to refine: `asked` if given, else True for `base` on up to MOST_VIEWS views.
+
+    Kept for backward compatibility. The scripts now use `settings.refines`.
+    """
     return checkpoint == "base" and views <= MOST_VIEWS if asked is None else asked

@@ -25,7 +25,7 @@ Arrays = dict[str, np.ndarray]
 
 
 def scene_item(out: Path, names: Iterable[str] | None) -> Item:
-    """Returns the `Item` for a scene's result files. names: the image names; None for a video."""
+    """Lists a scene's output files as an `Item`. names: the image names; None for a video."""
     files = ["cameras.npz", "points.ply", *PICTURES, *(f"depth/{it}.png" for it in names or ())]
     frames = ["depth/" + 6 * "[0-9]" + ".png"] if names is None else []
     return Item("scene", files, frames, partial(_unrecorded, out))
@@ -94,7 +94,10 @@ def write_scene(
 
 
 def _tell_misfit(misfit: float) -> None:
-    """Prints a note if the points fit a pinhole camera poorly; raises ValueError if not at all."""
+    """Prints a note if the points fit a pinhole camera poorly.
+
+    Raises ValueError if no camera fits them. misfit: the fit's mean relative point error.
+    """
     if not misfit < NO_CAMERA:
         raise ValueError("the predicted points fit no camera: check the weights")
     if misfit >= 0.01:
@@ -106,7 +109,10 @@ def _tell_misfit(misfit: float) -> None:
 
 
 def _cloud(out: Arrays, images: np.ndarray, keep: np.ndarray, most: int) -> list[np.ndarray]:
-    """Points, colours and normals (n, 3) of at most `most` of the kept pixels, evenly spread."""
+    """Returns the points, colours and normals (n, 3) of the pixels in the mask `keep`.
+
+    If there are more than `most` such pixels, they are subsampled evenly.
+    """
     ends = np.cumsum([np.count_nonzero(mask) for mask in keep])
     if ends[-1] > most:
         print(f"points.ply has {most} of {ends[-1]} points (limit: --max_points)")

@@ -29,10 +29,11 @@ _NAMES = 1000  # number of sequence names that are hashed to identify a validati
 def of_run(
     cfg: Config, saved: Saved | None, held_out: dict[str, "Mixture"], published: bool = True
 ) -> dict[str, Any]:
-    """Returns the settings that a run stores in its checkpoints.
+    """Returns the inference settings that a run stores in its checkpoints.
 
     They are inherited from the initial or resumed weights. The extra key "table" holds what eval.py
-    needs to reproduce the run's validation. published: see `eval.validate`.
+    needs to reproduce the run's validation.
+    published: whether validation uses the benchmarks' metrics, as in runs started before 0.12.
     """
     about = {}
     if saved is not None:
@@ -70,7 +71,7 @@ def of_model(model: object) -> dict[str, Any]:
 
 
 def kept(stored: dict[str, Any]) -> dict[str, Any]:
-    """Returns the settings that carry over to derived weights, such as fine-tuned or exported."""
+    """Returns the settings in `stored` that fine-tuned or exported weights inherit."""
     return {key: value for key, value in stored.items() if key in DEFAULTS}
 
 
@@ -81,7 +82,7 @@ def validation_size(cfg: Config) -> tuple[int, int]:
 
 
 def table_note(stored: dict[str, Any], cfg: Config) -> str:
-    """For log.txt: how eval.py reproduces a run's validation."""
+    """Returns a note for log.txt on how to reproduce the run's validation with eval.py."""
     if "table" not in stored:  # called by a copy of train.py from an earlier version
         return ""
     width, height = validation_size(cfg)
@@ -99,8 +100,8 @@ def find_table(
 ) -> dict[str, Any] | None:
     """Returns the validation settings stored for the sequences of `reader`, or None.
 
-    asked: True (--table) falls back to the settings of the run's first validation set. False
-    (--no-table) always returns None.
+    asked: True for --table, which falls back to the run's first validation set if no set matches.
+    False for --no-table, which always gives None.
     """
     tables = stored.get("table", [])
     if asked and not tables:
@@ -121,7 +122,7 @@ def _digest(reader: "Reader") -> str:
 
 
 def tell(stored: dict[str, Any], args: Namespace, *keys: str) -> None:
-    """Print the values of these settings, and where they are from."""
+    """Prints the value of each setting in `keys` and its source, such as the checkpoint."""
     if dist.is_main():
         defaults = {key: DEFAULTS[key] for key in keys}
         print(settings.describe(defaults, stored, vars(args)), flush=True)

@@ -51,13 +51,13 @@ def prepare(
 
     masks: a view mask (B, N) for each given input, keyed by the argument's name.
     depths: (B, N, H, W) along z, 0 where unknown.
-    rays: (B, N, H, W, 2), see `rays_of`.
+    rays: (B, N, H, W, 2), x and y of each pixel's ray at z = 1.
     poses: (B, N, 4, 4), camera-to-world.
 
     For training only:
-    depth_factor, pose_factor: (B,), multiply the units that depths and poses are divided by.
+    depth_factor, pose_factor: (B,), extra factors on the normalization scales of depths and poses.
     noise: (B, N, 4, 4), rotations and translations that perturb the poses.
-    training: see `known`.
+    training: if no view has an input, pass a placeholder with weight 0; see `known`.
     """
     found: dict[str, Known | None] = dict.fromkeys(("depth", "rays", "poses"))
     unit = torch.ones(())
@@ -115,7 +115,7 @@ def rays_of(intrinsics: Tensor, height: int, width: int) -> Tensor:
 
 
 def depth_unit(depths: Tensor) -> Tensor:
-    """The mean (B,) of all known depth of each scene; 1 where there is none."""
+    """Returns each scene's mean valid depth (B,), or 1 for a scene without depth."""
     count = (depths > 0).sum((1, 2, 3))
     return torch.where(count > 0, depths.sum((1, 2, 3)) / count.clamp(min=1), 1.0)
 
@@ -135,8 +135,8 @@ def relative_poses(
 ) -> Tensor:
     """Returns `poses` (B, N, 4, 4) relative to the first view in `mask`.
 
-    Translations are divided by `unit`, (B,) or a scalar. If a scene has no depth and its cameras
-    move, their mean distance to the first camera is scaled to 1 / factor.
+    Translations are divided by `unit`, (B,) or a scalar. A scene with moving cameras but no depth
+    is scaled differently: the mean distance to its first camera becomes 1 / factor.
     with_depth: (B,), whether each scene has depth. None means that no scene has.
     """
     scenes = torch.arange(len(poses), device=poses.device)

@@ -45,7 +45,10 @@ def displacements(patches: Tensor, h: int, w: int, in_parts: bool = True) -> Ten
 
 
 def _displacements_of(views: Tensor, patches: Tensor, place: Tensor) -> Tensor:
-    """The result (B, n, L, 3) for n view indices, from unit tokens and their positions (L, 2)."""
+    """Returns the mean displacement and confidence (B, n, L, 3) of the patches in n `views`.
+
+    views: (n,) indices. patches: L2-normalized tokens (B, N, L, C). place: patch positions (L, 2).
+    """
     likeness = patches[:, views, None] @ patches[:, None].mT  # (B, n, N, L, L)
     choice = (SHARPNESS * likeness).softmax(-1)
     is_other = views[:, None] != torch.arange(patches.shape[1], device=views.device)

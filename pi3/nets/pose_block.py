@@ -47,7 +47,7 @@ class PoseBlock(DecoderBlock):
         self.attn.k_norm = nn.LayerNorm(dim // num_heads)
 
     def compile(self, *args: object, **options: object) -> None:
-        """Does nothing: `counts` changes in every step, and each value would need its own graph."""
+        """Does nothing: the view counts change in every step, which would force recompilation."""
 
     def forward(self, x: Tensor, poses: Tensor, turn: Rope, counts: list[int]) -> Tensor:
         """Returns the update for the patch tokens `x` (n, h * w, C) of n views, ordered by scene.
@@ -71,7 +71,10 @@ def transformed(x: Tensor, matrices: Tensor, turn: Rope) -> Tensor:
 
 
 def turn_by_place(h: int, w: int, head_dim: int, device: torch.device) -> Rope:
-    """Returns RoPE tables like the decoder's, but with columns first and negated angles."""
+    """Returns the RoPE tables for an h x w grid of patches.
+
+    Compared with the decoder's tables, rows and columns are swapped and the angles are negated.
+    """
     places = token_positions(h, w, 0, device)
     return rope_tables(-places.flip(-1), head_dim // 2)
 

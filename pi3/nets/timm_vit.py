@@ -56,7 +56,11 @@ class TimmViT(nn.Module):
         reshape: bool = False,
         return_class_token: bool = False,
     ) -> tuple:
-        """Same as in `DINOv2`. A model without a class token uses the mean patch token instead."""
+        """Returns the patch tokens after the last `n` blocks, or after the blocks listed in `n`.
+
+        The arguments are the same as in `DINOv2`. If the model has no class token, the mean patch
+        token takes its place.
+        """
         rows, columns = self.vit.patch_embed.patch_size
         size = (x.shape[-2] // PATCH * rows, x.shape[-1] // PATCH * columns)
         if size != x.shape[-2:]:

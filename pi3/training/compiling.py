@@ -1,4 +1,4 @@
-"""The regions that `compile=true` compiles: the transformer blocks.
+"""Applies torch.compile to the transformer blocks, for `compile=true`.
 
 The heads and the losses stay eager.
 """
@@ -18,7 +18,7 @@ from ..nets import blocks, dinov2
 
 
 def compile_regions(state: TrainState, cfg: Config, tell: Callable[[str], None]) -> None:
-    """Compiles the regions if `cfg.compile` is enabled.
+    """Compiles the transformer blocks if `cfg.compile` is enabled.
 
     tell: the logging function. It is also called later in the run if compilation fails.
     """

@@ -11,10 +11,10 @@ _FILE = "ckpts/Pi3/model.safetensors"  # `init` of own.yaml up to 6f41629
 
 
 def keep_init(cfg: config.Config, saved: Saved | None, log: Logger) -> None:
-    """Replaces `init: official` with the local weights file that own.yaml used to expect.
+    """Replaces `init: official` (a download) with the local file ckpts/Pi3/model.safetensors.
 
-    This applies to a resumed run that began with that file, and to a new run of own.yaml if the
-    file exists. Otherwise the published weights are downloaded.
+    Older versions of own.yaml named that file. It is used in two cases: a resumed run began with
+    it, or a new run uses own.yaml and the file exists.
     """
     if cfg.init != "official" or "init" in cfg.typed:
         return
@@ -42,6 +42,6 @@ def keeps_published_measures(run: Run) -> bool:
 def began_before_0_16(run: Run) -> bool:
     """Whether the run began before 0.16.
 
-    In scenes without depth, such a run uses all pixels to preserve the metric scale.
+    Such a run distils the metric scale on all pixels of a scene without depth, including the sky.
     """
     return run.first_format < 10

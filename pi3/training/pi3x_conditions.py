@@ -20,7 +20,7 @@ UNITS = (0.8, 1.2)  # range of the random factors on a scene's depth and pose un
 
 
 def with_conditions(read: Callable[..., dict], cfg: Config) -> Callable[..., dict]:
-    """Wraps `read` to add the random conditions from `draw` to each sample."""
+    """Wraps `read` to add random conditioning inputs (depth, rays, poses) to each sample."""
 
     def read_given(key: tuple, attempt: int = 0) -> dict:
         sample = read(key, attempt)
@@ -30,12 +30,14 @@ def with_conditions(read: Callable[..., dict], cfg: Config) -> Callable[..., dic
 
 
 def draw(rng: np.random.Generator, sample: dict, shares: dict) -> dict:
-    """Draws random conditions for `sample`. `shares` is the config section `conditions`.
+    """Randomly chooses the conditioning inputs for `sample`.
+
+    shares: the probability of each input, from the config section `conditions`.
 
     Returns a dict with:
     uses: {name: N bools}, which views are given depth, rays and a pose.
     given_depth: (N, H, W), 0 where unknown.
-    units: (2,), the factors on the depth unit and the pose unit.
+    units: (2,), random factors on the normalization scales of the depth and the poses.
     pose_noise: (N, 4, 4).
     """
     views = len(sample["depth"])

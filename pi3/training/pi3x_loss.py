@@ -1,4 +1,4 @@
-"""Losses of Pi3X, in float32, with the parts and the notation of ../loss.py.
+"""Losses of Pi3X, in float32. They reuse the functions and the notation of ../loss.py.
 
 Instead of Pi3's point loss, Pi3X has a ray loss over all pixels and a depth loss. The metric scale
 learns to convert the predicted points to metres. Given poses and depth have separate loss terms.
@@ -22,7 +22,9 @@ def total_loss(
     weights: dict[str, float],
     conf_target: str = "threshold",
 ) -> dict[str, Tensor]:
-    """Returns the losses of Pi3 or Pi3X; see `loss.total_loss`.
+    """Returns the weighted loss terms of Pi3 or Pi3X, and their sum as "loss".
+
+    The arguments are the same as for `loss.total_loss`.
 
     For Pi3X, the batch also has:
     "intrinsics": with pixel centres at integer coordinates.

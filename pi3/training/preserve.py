@@ -38,8 +38,9 @@ _Loss = Callable[..., _Tensors]  # (out, batch, term weights, *extra options)
 
 
 def protect_outputs(state: TrainState, cfg: Config, run: Run) -> Sequence[str]:
-    """Saves the teacher of a new run. Call it after the run has started.
+    """Saves the teacher (a frozen copy of the initial weights) if the run is new.
 
+    Call this after the run has started.
     Returns name patterns of the heads that are allowed to get no gradient, for `UnusedHeads`.
     """
     if run.is_new:
@@ -51,9 +52,10 @@ def protect_outputs(state: TrainState, cfg: Config, run: Run) -> Sequence[str]:
 def protected(
     total_loss: _Loss, teacher: Pi3 | None, state: TrainState, cfg: Config, batch: dict[str, Any]
 ) -> _Loss:
-    """Wraps `total_loss` for one batch, to handle the preserved outputs.
+    """Wraps `total_loss` for one batch, so that the outputs in `cfg.preserve` do not drift.
 
-    Runs `teacher`, if there is one, on `batch`.
+    If the confidence is listed, its loss gets weight 0. If there is a `teacher`, this runs it on
+    `batch` and adds a loss that distils its metric scale.
     """
     if not (teacher or cfg.get("preserve")):
         return total_loss
@@ -80,9 +82,10 @@ def protected(
 def outputs_to_preserve(
     model: Pi3, sets: RunData, cfg: Config, saved: Saved | None, say: Callable[[str], None]
 ) -> list[str] | None:
-    """Returns the outputs to preserve: `cfg.preserve` if it is set, else the resumed run's value.
+    """Returns the outputs that fine-tuning should keep as the initial weights predict them.
 
-    For a new run, the default is the outputs of the initial weights that the data cannot supervise.
+    This is `cfg.preserve` if it is set. If it is null, a resumed run keeps its stored value, and a
+    new run selects each pretrained output that the data has no labels for.
     """
     outputs = []
     if cfg.model.train_conf and not cfg.conf_freeze:  # else nothing but the confidence is trained
@@ -107,7 +110,7 @@ def outputs_to_preserve(
 
 
 def freeze_preserved(model: Pi3, cfg: Config) -> None:
-    """Freeze the confidence head if it is preserved."""
+    """Freezes the confidence head if `cfg.preserve` lists "confidence"."""
     if "confidence" in (cfg.preserve or ()):
         for name, parameter in model.named_parameters():
             if name.startswith("conf_"):
@@ -129,7 +132,7 @@ def _is_judged(output: str, sets: RunData, cfg: Config) -> bool:
 
 
 def _without_preserved(weights: dict[str, float], cfg: Config) -> dict[str, float]:
-    """The weights of the loss terms, with 0 for a preserved confidence."""
+    """Returns the loss weights, with the confidence weight set to 0 if `cfg.preserve` lists it."""
     if "confidence" in (cfg.get("preserve") or ()):
         return weights | {"confidence": 0.0}
     return weights
@@ -138,7 +141,7 @@ def _without_preserved(weights: dict[str, float], cfg: Config) -> dict[str, floa
 def preserved_heads(cfg: Config) -> Sequence[str]:
     """Returns patterns for `UnusedHeads`: the heads that are allowed to get no gradient.
 
-    LoRA also adds factors to a preserved confidence head, and these are meant to stay 0.
+    LoRA also adds adapters to a frozen confidence head, and their update is meant to stay 0.
     """
     return ["conf_*"] if "confidence" in (cfg.preserve or ()) else []
 
@@ -146,7 +149,7 @@ def preserved_heads(cfg: Config) -> Sequence[str]:
 def make_teacher(
     model: Pi3, cfg: Config, saved: Saved | None, say: Callable[[str], None]
 ) -> Pi3 | None:
-    """Returns a frozen copy of the initial weights if the metric scale is preserved, else None.
+    """Returns a frozen copy of the initial weights if `cfg.preserve` has metric_scale, else None.
 
     The copy shares the model's frozen parameters. Call this before the model is sharded and
     restored from a checkpoint.

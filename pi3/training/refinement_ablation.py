@@ -1,6 +1,6 @@
-"""Scores a run's network with and without bundle adjustment.
+"""Final evaluation of a run: scores the network with and without bundle adjustment.
 
-The comparison is in common/scoring/refinement_ablation.py.
+common/scoring/refinement_ablation.py compares the scores.
 """
 
 import inspect

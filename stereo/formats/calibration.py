@@ -100,9 +100,10 @@ def _read_file(path: Path) -> tuple[str, dict[str, Any]]:
 
 @until_changed
 def _entry_or_fault(path: Path, *choice: Any) -> _Entry | str:
-    """Returns the parsed entry, or the error message, so that errors are cached too.
+    """Caches `_read_entry`. Returns the parsed calibration, or the error message if parsing fails.
 
-    An error can be slow to find: if no entry has the pair's name, all entries are parsed.
+    Errors are cached because they can be slow to find: if no entry of a JSON file has the pair's
+    name, all entries are parsed.
     """
     try:
         return _read_entry(path, *choice)
@@ -163,9 +164,10 @@ def without_words(content: dict[str, Any]) -> dict[str, Any]:
 def choose(
     sections: list[Section], size: tuple[int, int] | None, name: str | None = None
 ) -> list[Section]:
-    """Returns the cameras calibrated for `size`, the left one first.
+    """Returns the cameras calibrated for the image size `size`, the left one first.
 
-    If no camera matches, returns all cameras, or raises ValueError if they differ in image size.
+    If none matches and all cameras have the same image size, returns them all. If none matches and
+    their sizes differ, raises ValueError.
     """
     found = numbered([section for section in sections if has_camera(section)])
     if not found:
@@ -187,7 +189,10 @@ def has_camera(section: Section) -> bool:
 
 
 def _matrices_in(section: Section) -> set[str]:
-    """Returns the keys with 4 or more numbers, as p1, p2, k and p can also be distortion terms."""
+    """Returns the keys of `section` that hold at least 4 numbers, and so may be matrices.
+
+    The name alone does not tell: p1, p2, k and p can also be distortion coefficients.
+    """
     return {key for key, numbers in section.fields.items() if len(numbers) >= 4}
 
 
@@ -198,7 +203,11 @@ def _pairs_in(section: Section) -> list[tuple[str, str]]:
 def _check_lenses(
     text: str, entry: str, sections: list[Section], used: Section | None = None
 ) -> str:
-    """Runs `check_lens` on the cameras. entry: the JSON key that holds `sections`, or ""."""
+    """Raises ValueError for a fisheye or panoramic camera. Returns a warning if in doubt, else "".
+
+    entry: the JSON key that holds `sections`, or "".
+    used: the camera to check. Without it, raises only if all cameras have such a lens.
+    """
     if any(map(_has_projection, sections)):  # P describes rectified images, so any lens is fine
         return ""
     in_file = lambda camera: camera._replace(name=f"{entry} {camera.name}".strip())
@@ -233,7 +242,7 @@ def baseline_of(section: Section) -> float | None:
 
 
 def camera_of(section: Section) -> tuple[np.ndarray, float]:
-    """Returns K (3, 3) and doffs of `section`. A missing cx or cy is NaN."""
+    """Returns K (3, 3) and doffs, the right cx minus the left cx. A missing cx or cy is NaN."""
     fields = section.fields
     doffs = 0.0
     pairs = _pairs_in(section)

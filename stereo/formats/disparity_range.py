@@ -18,13 +18,16 @@ _PAIRS = 16  # number of pairs to sample from the training sets, and again from 
 def limit_of(cfg: Config) -> float:
     """Returns the disparity at and above which labels are ignored.
 
-    The fallback, `model.max_disp`, is set by the initial weights.
+    This is `data.max_disparity` if set, else `model.max_disp`, which the initial weights determine.
     """
     return cfg.data.max_disparity or cfg.model.max_disp
 
 
 def range_warning(trained: Sequence[Any], held_out: Sequence[Any], cfg: Config) -> str:
-    """Returns a warning if sampled pairs of the `StereoSet`s exceed the limit, else ""."""
+    """Returns a warning if any ground-truth disparities are too large to be used, else "".
+
+    trained, held_out: the training and validation `StereoSet`s. Only a few pairs are checked.
+    """
     limit = limit_of(cfg)
     shares = []
     largest = 0.0

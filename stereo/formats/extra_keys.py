@@ -58,10 +58,10 @@ def cut_maps(
     crop: tuple[int, int],
     points: np.ndarray | None = None,
 ) -> Maps:
-    """Crops each map to (h, w, ...) with its view's matrix, as `augment.cut_image` crops images.
+    """Crops each map to (h, w, ...) with its view's affine matrix, to match the cropped images.
 
-    points: sparse disparities (H, W) of the left view. Where `augment.move_points` moves a point to
-    an output pixel, that pixel gets the map values of exactly this point.
+    points: sparse disparities (H, W) of the left view. `augment.move_points` moves each point to
+    one output pixel. That pixel then takes its map values from the point's source pixel.
     """
     cut = {}
     sources = {}  # by view
@@ -95,10 +95,10 @@ def _nearest(places: np.ndarray, length: int) -> np.ndarray:
 def _point_at(
     rows: np.ndarray, columns: np.ndarray, points: np.ndarray, matrix: np.ndarray
 ) -> None:
-    """Makes each point the source of the crop pixel that it lands on.
+    """Sets the source of each crop pixel that a sparse disparity lands on to that point's pixel.
 
-    Updates `rows` and `columns` in place. If several points land on one pixel, the one with the
-    largest disparity wins.
+    rows, columns: the source coordinates of the crop's pixels, updated in place. If several
+    `points` land on one pixel, the one with the largest disparity wins.
     """
     y, x = np.nonzero(points)
     new_x = np.rint((x - matrix[0, 2]) / matrix[0, 0]).astype(int)

@@ -8,7 +8,7 @@ from .layouts import Pair
 
 
 def read_names(folder: Path) -> dict[int, str]:
-    """{number: name in the source}; empty if the folder has no names.txt."""
+    """Returns {pair number: original name} from names.txt, or {} if `folder` has no such file."""
     path = folder / "names.txt"
     lines = storage.read_text(path).splitlines() if storage.is_file(path) else []
     parts = (line.partition(" ") for line in lines)

@@ -11,7 +11,7 @@ and, if the data has them,
     non_occluded              (H, W) bool, the pixels that both cameras see, for `mask: noc`
     sparse                    True if the disparities are isolated points, e.g. from LiDAR
 
-All other keys go into the batch: see extra_keys.py.
+All other keys go into the batch. For the augmentation of per-pixel maps, see extra_keys.py.
 """
 
 from collections.abc import Iterator, Sequence
@@ -33,7 +33,7 @@ _OFTEN_MISNAMED = ("valid_mask", "right_valid_mask", "right_disparity")
 
 
 class Arrays(NamedTuple):
-    """The validated contents of an item."""
+    """The validated images, disparities and extra keys of one pair from a user's data set."""
 
     left: np.ndarray
     right: np.ndarray
@@ -45,8 +45,9 @@ class Arrays(NamedTuple):
 
 
 class UserPair:
-    """An item with the fields of a `Pair` and the methods of `readers._Files`. It is read once,
-    when it is first needed.
+    """One stereo pair from a user's data set class. It is read once, when it is first needed.
+
+    It has the fields of a `Pair` and the methods of `readers._Files`, so it can replace both.
     """
 
     codec = "value"
@@ -97,7 +98,7 @@ class UserPair:
 
 @dataclass(eq=False)
 class UserPairs(Sequence):
-    """The items of a user's class, with the interface of `readers.Pairs`."""
+    """The stereo pairs of a user's data set class, with the interface of `readers.Pairs`."""
 
     items: UserSet
     rows: Sequence[int]  # indices of the items in use
@@ -173,7 +174,7 @@ def _check_twins(item: Item, maps: dict[str, np.ndarray]) -> None:
 
 
 def _check_unit(item: Item, disparity: np.ndarray) -> None:
-    """Raises if the median disparity is at least the image width, so cannot be in pixels."""
+    """Raises if the disparities cannot be in pixels: their median is at least the image width."""
     known = disparity[is_known(disparity)]
     width = disparity.shape[1]
     if known.size and np.median(known) >= width:

@@ -19,7 +19,10 @@ def check_pair(left: np.ndarray, right: np.ndarray, x_offset: int = 0) -> list[s
 
 
 def check_matches(left: np.ndarray, right: np.ndarray, x_offset: int, warnings: list[str]) -> float:
-    """Returns about the largest disparity of the SIFT matches. Appends problems to `warnings`."""
+    """Checks a pair by its SIFT matches, and appends any problems to `warnings`.
+
+    Returns the matches' largest disparity in pixels, ignoring outliers.
+    """
     points = find_points(left, right)
     if turn := points.turn_needed(x_offset):
         warnings.append(f"the disparities will be wrong: {turn}")

@@ -56,8 +56,8 @@ def add_network_options(add: Callable) -> None:
 def choose_settings(args: argparse.Namespace, stored: dict) -> str:
     """Fills in `iters` and `refine` from the checkpoint if not given, and returns a log line.
 
-    Appends a warning for --hiera with single-iteration weights, because the full-size pass of
-    --hiera relies on the iterations.
+    The line includes a warning if --hiera is used with weights that run only one iteration: the
+    full-size pass of --hiera relies on the iterations.
     """
     line = settings.fill_in(args, SETTINGS, stored)
     if getattr(args, "hiera", 0) and stored.get("iters") == 1:
@@ -72,10 +72,10 @@ def load_with_range(
     max_disp: int | None,
     benchmark: "Benchmark | None" = None,
 ) -> FoundationStereo:
-    """Calls `load_model` with the disparity range `max_disp`.
+    """Loads the model `name` with the disparity search range `max_disp`.
 
     Warns if the weights were trained for a smaller range. If the benchmark's protocol prescribes
-    `max_disp`, adds a note to the benchmark's result instead.
+    this `max_disp`, the warning becomes a note in the benchmark's result.
     """
     with phase("load the weights"):
         model = load_model(name, device, **({"max_disp": max_disp} if max_disp else {}))
@@ -98,10 +98,13 @@ def choose_scale(
     asked: float | None = None,
     coarse_to_fine: bool = False,
 ) -> tuple[float, str]:
-    """Chooses the resize factor for images of `size` (height, width).
+    """Chooses the resize factor for images of `size` (height, width). Returns (scale, message).
 
     farthest: the largest disparity of the feature matches, in pixels.
-    Returns the scale, and a message that explains a reduced scale or warns about `asked`, or "".
+    asked: the value of --scale, if given.
+
+    The message explains a reduced scale, or warns that `asked` is too large. It is "" if neither
+    applies.
     """
     scale = fitting_scale(model, size, asked)
     why = ""
@@ -135,7 +138,8 @@ def fitting_scale(
 ) -> float:
     """Returns `scale` if given, else the largest scale up to 1 that fits in memory.
 
-    Raises ValueError if `scale`, or a raised --max_disp, needs too much memory.
+    Raises ValueError if there is too little memory for the given `scale`, or for a --max_disp above
+    the range that the weights were trained for.
     """
     free = free_memory(model.device)
     fitting = scale or 1.0
@@ -163,8 +167,8 @@ def predictor(
 ) -> Method:
     """Returns a function that maps left and right (H, W, 3) uint8 to disparity (H, W) float32.
 
-    The function calls `match`, and then `baselines.refine` if `refined`. It also takes a pair's
-    extra keys as `further`, and passes on those that the network's `forward` accepts.
+    The function runs the network and, if `refined`, refines the result with SGBM. Its argument
+    `further` is a dict of extra inputs: the network gets those that its `forward` accepts.
 
     scale: None chooses a scale for each pair.
     iters, refined: None uses the value stored in the checkpoint.

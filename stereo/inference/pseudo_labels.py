@@ -1,4 +1,4 @@
-"""A teacher's disparities as training data, for `infer.py --labels`."""
+"""Writes predicted disparities as pseudo-labels for training, for `infer.py --labels`."""
 
 from collections.abc import Callable
 from pathlib import Path

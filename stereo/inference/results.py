@@ -35,14 +35,15 @@ _CAMERA = ("intrinsics_size", "camera", "baseline", "remove_invisible")
 def check_outputs(
     args: Namespace, pairs: list[Pair], pixels: int, job: str, weights: str | Path | None = None
 ) -> dict[Pair, list[tuple[Outputs, Item]]]:
-    """Checks the output folders, and returns each pair's outputs, with its labels first if any.
+    """Checks that the results can be written. Returns {pair: [(output folder, its files), ...]}.
 
-    Raises if other files would be overwritten or the disk is too full.
+    With --labels, each list starts with the pair's pseudo-labels. Raises if files that infer.py did
+    not write would be overwritten, or if the disk is too full.
 
     pixels: the total over all pairs, to estimate the disk space.
-    job: see `job_of`.
-    weights: the weights file. If given, it replaces `job` in each pair's digest, which then does
-        not depend on the other pairs.
+    job: a single hash of the options and all input files, as earlier versions recorded it.
+    weights: the weights file. If given, each pair's hash uses it instead of `job`, and so does not
+        depend on the other pairs.
     """
     inputs = [*(file for pair in pairs for file in (pair.left, pair.right)), args.intrinsics]
     results = Outputs(args.out, "stereo/infer.py", inputs, args.overwrite)
@@ -186,7 +187,10 @@ def _labels_item(args: Namespace, pair: Pair, job: str) -> Item:
     files = [f"{part}/{name}.png" for part in ("left/rgb", "right/rgb", "left/disparity")]
 
     def unrecorded() -> list[str]:
-        """Recognizes unrecorded labels: their disparities equal those of the result in --out."""
+        """Lists the label files of older versions, which kept no record of their outputs.
+
+        Labels are recognized by their disparities, which equal those of the result in --out.
+        """
         path = args.out / _unrecorded(args.out, name)[1]
         codec = _CODECS[path.suffix[1:]]
         with blame(path):

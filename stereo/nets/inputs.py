@@ -28,7 +28,10 @@ def further_inputs(model: nn.Module, batch: dict[str, Any]) -> Inputs:
 
 
 def resize_maps(inputs: Inputs, size: Size, new_size: Size) -> Inputs:
-    """Resizes the maps of `size` to `new_size` by nearest neighbour, without scaling the values."""
+    """Resizes the maps in `inputs` that have this `size` to `new_size`, by nearest neighbour.
+
+    Their values are not rescaled.
+    """
     resized = dict(inputs)
     for name in _maps(inputs, size):
         for axis, (old, new) in enumerate(zip(size, new_size, strict=True), 1):

@@ -12,7 +12,10 @@ from torch import Tensor, nn
 
 
 class SharedBatchNorm(nn.SyncBatchNorm):
-    """Needs affine weights, running statistics and a momentum. Uses the default process group."""
+    """A SyncBatchNorm over the default process group, without host-device synchronization.
+
+    Requires affine weights, running statistics and a momentum.
+    """
 
     def forward(self, input: Tensor) -> Tensor:
         if not self.training:
@@ -68,7 +71,7 @@ class Normalize(torch.autograd.Function):
 
 
 def dense(x: Tensor) -> Tensor:
-    """x in a layout that the kernels take: contiguous, with the channels first or last."""
+    """Returns `x` contiguous in channels-first or channels-last order, as the kernels require."""
     for layout in (torch.channels_last, torch.channels_last_3d):
         if x.is_contiguous(memory_format=layout):
             return x

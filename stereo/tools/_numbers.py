@@ -26,9 +26,9 @@ _REMEDY += " into subfolders of one folder and convert that"
 
 
 def open_sources(pairs: Sequence[Pair], outputs: Outputs, item: Item, val: int) -> Sources:
-    """Returns `pairs` as `Sources`, each with a split (train or val) and a number.
+    """Assigns each pair a split (train or val) and a number, and returns the pairs as `Sources`.
 
-    Raises InTheWay if existing files prevent writing them.
+    Raises InTheWay if the conversion would overwrite files that it must not replace.
     """
     places = _places_in(outputs.folder)
     folders = {Path(pair.left).parent for pair in pairs}
@@ -46,7 +46,7 @@ def open_sources(pairs: Sequence[Pair], outputs: Outputs, item: Item, val: int) 
 
 
 def place_of(source: Source, val: int) -> tuple[str, str]:
-    """A pair's folder ("", "train/" or "val/") and its name there."""
+    """Returns a pair's output folder ("", "train/" or "val/") and its six-digit file name."""
     side = source.side or TRAIN
     return f"{side}/" if val else "", f"{source.entry.notes[side]:06d}"
 
@@ -84,9 +84,10 @@ def _places_in(out: Path) -> dict[str, tuple[str, int]]:
 
 
 def _check(sources: Sources, pairs: Sequence[Pair], item: Item) -> None:
-    """Checks the output folder. Raises OtherSource if it has pairs of another source.
+    """Checks the output folder. Raises OtherSource if it has pairs from another source data set.
 
-    They would be lost, as the converted data set is replaced as a whole. --overwrite allows that.
+    Those pairs would be lost, because a conversion replaces the whole output. --overwrite skips
+    this check.
     """
     outputs = sources.outputs
     if sources.stored and not outputs.overwrite:
@@ -100,9 +101,9 @@ def _check(sources: Sources, pairs: Sequence[Pair], item: Item) -> None:
 
 
 def _protect(sources: Sources, item: Item) -> None:
-    """Marks the output as irreplaceable if any stored pair's source image is gone or has changed.
+    """Marks the output as irreplaceable if a converted pair's source image is gone or has changed.
 
-    The whole data set is a single `Item`, so all files that change are then set aside.
+    The mark covers the whole data set: every file that the conversion changes is then backed up.
     """
     outputs = sources.outputs
     if outputs.overwrite:
@@ -119,7 +120,8 @@ def _protect(sources: Sources, item: Item) -> None:
 def _is_stored(sources: Sources, source: Source, pair: Pair) -> bool:
     """Whether `pair` is already in the converted data set.
 
-    Records of version 0.12 have no fingerprints, so for those the left images are compared.
+    Version 0.12 stored no checksums of the source files, so for its output the left images are
+    compared.
     """
     side = sources.stored.get(source.name)
     if not (side and source.earlier) or source.earlier.files:

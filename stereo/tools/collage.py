@@ -69,7 +69,10 @@ def draw_piece(
 def draw_floor(
     rng: Generator, photos: list[np.ndarray], size: tuple[int, int], far: float, near: float
 ) -> Piece:
-    """Returns a floor or table with disparity `far` at its far edge, `near` at the image bottom."""
+    """Returns a floor or table top that recedes from the camera.
+
+    far, near: the disparities at its far edge and at the bottom of the image.
+    """
     height, width = size
     rows, columns = np.mgrid[:height, :width].astype(np.float32)
     end = rng.uniform(0.1, 0.8) * height
@@ -88,7 +91,7 @@ def place_photo(
 ) -> np.ndarray:
     """Samples a randomly rotated and scaled photo, mirrored at its borders, at (columns, rows).
 
-    The origin of (columns, rows) maps to the most detailed of three random photo positions.
+    The point (0, 0) maps to the most textured of three random candidate positions in `photos`.
     """
     photo, (x, y) = detailed_place(rng, photos)
     angle = rng.normal(0, 0.3) + rng.choice([0, 0, 0, np.pi / 2])
@@ -133,9 +136,9 @@ def seen_from_right(piece: Piece) -> Piece:
 
 
 def compose(pieces: list[Piece]) -> tuple[np.ndarray, np.ndarray]:
-    """Returns the image (H, W, 3) uint8 and disparity (H, W) of `pieces`, at the final size.
+    """Renders `pieces` so that the nearest one is visible at each pixel.
 
-    At each pixel the nearest piece is visible.
+    Returns the image (H, W, 3) uint8 and the disparity (H, W), downsampled by FINER.
     """
     colour, _, disparity = (part.copy() for part in pieces[0])
     for piece in pieces[1:]:

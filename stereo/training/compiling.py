@@ -1,4 +1,4 @@
-"""The regions that `compile=true` compiles: the iterations of a training step.
+"""Applies torch.compile to the GRU refinement iterations of a training step, for `compile=true`.
 
 Each iteration is two graphs, with the cost-volume gathers between them. The gathers stay eager:
 their backward pass accumulates into one gradient in place, which a graph would copy in every
@@ -26,7 +26,7 @@ _AUTOCAST_LAYERS = (nn.Conv2d, nn.ConvTranspose2d, nn.Linear, ConvInParts)
 
 
 def compile_regions(state: TrainState, cfg: Config, tell: Callable[[str], None]) -> None:
-    """Compiles the regions if `cfg.compile` is enabled.
+    """Compiles the GRU refinement iterations if `cfg.compile` is enabled.
 
     tell: the logging function. It is also called later in the run if compilation fails.
     """
@@ -58,7 +58,7 @@ def _iterations(
 
 
 class _Iteration(nn.Module):
-    """The layers of an iteration, and its inputs that stay the same during a forward pass."""
+    """One GRU refinement iteration: holds its layers and the inputs shared by all iterations."""
 
     def __init__(
         self,
@@ -114,7 +114,7 @@ def _positions(disparity: Tensor, levels: int) -> list[Tensor]:
 
 
 def _indices(volumes: list[Tensor], disparity: Tensor, radius: int) -> list[Tensor]:
-    """The graph before the gathers."""
+    """Returns the indices to gather from each cost volume. This is an iteration's first graph."""
     pairs = zip(volumes, _positions(disparity, len(volumes) // 2), strict=True)
     return [plane_index(volume, position.floor(), radius) for volume, position in pairs]
 
@@ -126,7 +126,7 @@ def _update(
     disparity: Tensor,
     enlarge: bool,
 ) -> tuple:
-    """The graph after the gathers."""
+    """Interpolates the gathered costs and runs the GRU. This is an iteration's second graph."""
     pairs = zip(values, _positions(disparity, len(values) // 2), strict=True)
     costs = [interpolate_planes(near, position - position.floor()) for near, position in pairs]
     cost = torch.cat(costs, 1)
@@ -153,7 +153,7 @@ def _weight_views(module: nn.Module, count: int) -> list[dict[str, Tensor]]:
 
 
 def _converted(weight: Tensor) -> Tensor:
-    """Converts `weight` to the autocast dtype and to Inductor's layout for convolutions."""
+    """Converts `weight` to the autocast dtype, and to channels-last if it is a 2-D conv kernel."""
     device = weight.device.type
     dtype = weight.dtype
     if torch.is_autocast_enabled(device) and dtype != torch.float64:

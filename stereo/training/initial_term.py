@@ -18,7 +18,11 @@ _TERM = {"function": "initial_disparity_loss", "weight": 1.0}
 
 
 def add_if_missing(cfg: config.Config, run: Run) -> None:
-    """Adds the term to a run from scratch, or to a resumed run that had it. Otherwise warns."""
+    """Adds a loss term for the initial disparity to `cfg.loss` if no term trains it.
+
+    The term is added when training from scratch, or when resuming a run that had it. Any other run
+    only gets a warning.
+    """
     rows = {label: row for label, row in cfg.loss.items() if any(map(_counts, row.values()))}
     terms = [term for row in rows.values() for term in row.values()]
     if any(_NAME in row for row in rows.values()) or any(_reads_it(it, cfg) for it in terms):

@@ -12,9 +12,10 @@ ONE_WAY = ["disparity_stretching", "flipping"]  # `stereo_augmentation: true` up
 
 
 def keep_augmentation(cfg: config.Config, saved: Saved | None, log: Logger) -> None:
-    """Keeps the old meaning of `stereo_augmentation: true` for a run that began with it.
+    """Lets a resumed run keep its original augmentations under `stereo_augmentation: true`.
 
-    Writes the explicit list into `cfg`, so that the run's record has it for the next resume.
+    In older versions, these were only disparity stretching and flipping. The explicit list is
+    written into `cfg`, so that it is saved with the run for the next resume.
     """
     if not (saved and saved.folder and saved.resumes):
         return
@@ -37,7 +38,7 @@ def keep_augmentation(cfg: config.Config, saved: Saved | None, log: Logger) -> N
 def keep_random_cnn(cfg: config.Config, saved: Saved | None, log: Logger) -> None:
     """Sets `cfg.allow_random_cnn` if the resumed run started with a random EdgeNeXt.
 
-    Up to commit 6f41629, its weights were only downloaded together with the monocular branch.
+    Older versions downloaded the EdgeNeXt weights only if they also downloaded the monocular ViT.
     """
     if not (saved and saved.folder and saved.resumes):
         return

@@ -1,6 +1,6 @@
-"""Scores a run's network with and without SGBM.
+"""Final evaluation of a run: scores the network with and without refinement by OpenCV's SGBM.
 
-The comparison is in common/scoring/refinement_ablation.py.
+common/scoring/refinement_ablation.py compares the scores.
 """
 
 from functools import partial

@@ -45,14 +45,20 @@ def arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def defaults(layout: str) -> dict:
-    """Returns the default options of `layout`, except --photos, which has another meaning here."""
+    """Returns the default options of the generator for `layout`: moge, stereo, pi3 or lbm.
+
+    Leaves out --photos, which has another meaning for rooms.
+    """
     parser = argparse.ArgumentParser(add_help=False)
     LAYOUTS[layout][0].arguments(parser)
     return {action.dest: action.default for action in parser._actions if action.dest != "photos"}
 
 
 def complete(args: argparse.Namespace) -> None:
-    """Fills in the chosen layout's defaults. Raises SystemExit for options of another layout."""
+    """Fills unset options in `args` with the defaults for the trainer chosen with --for.
+
+    Raises SystemExit if an option for another trainer was given.
+    """
     own = defaults(args.layout)
     for layout in LAYOUTS:
         for name in defaults(layout).keys() - own.keys():

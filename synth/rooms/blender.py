@@ -1,4 +1,4 @@
-"""Renders a Setting (meshes, finishes, lamps, sky) to linear RGB with Blender's Cycles on a CPU.
+"""Renders a scene (meshes, materials, lamps, sky) to linear RGB with Blender's Cycles on a CPU.
 
 The only file that needs the package bpy, which is under the GPL.
 """
@@ -38,7 +38,10 @@ def _stains() -> bpy.types.Image:
 
 @cache
 def material(finish: str, photo: Path | None) -> bpy.types.Material:
-    """Builds the Blender material for `finish`. Colours and UV coordinates come from the mesh."""
+    """Builds the Blender material for `finish`, a surface type in FINISHES.
+
+    Colours and UV coordinates come from the mesh. photo: an image that replaces the texture.
+    """
     look = FINISHES[finish]
     made = bpy.data.materials.new(finish)
     made.use_nodes = True
@@ -102,7 +105,7 @@ def material(finish: str, photo: Path | None) -> bpy.types.Material:
 
 
 def _mesh(bodies: list[Body], posed: bool, photos: dict[str, Path]) -> bpy.types.Mesh:
-    """All parts of some bodies as one mesh, in world coordinates if `posed`."""
+    """Merges the rigid objects `bodies` into one Blender mesh, in world coordinates if `posed`."""
     parts: list[Part] = []
     points, triangles, count = [], [], 0
     for body in bodies:
@@ -152,10 +155,10 @@ def _quiet() -> Iterator[None]:
 
 
 class Stage:
-    """A Setting loaded into Blender, which can be rendered from any camera at any time."""
+    """A scene loaded into Blender, which can be rendered from any camera at any time."""
 
     def __init__(self, setting: Setting, photos: dict[str, Path]) -> None:
-        """photos: {finish: image file that replaces the finish's pattern}."""
+        """photos: {material name: image file that replaces its procedural texture}."""
         self.scene = bpy.context.scene
         for objects in (bpy.data.objects, bpy.data.meshes, bpy.data.lights, bpy.data.cameras):
             for old in list(objects):

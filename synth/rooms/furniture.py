@@ -15,7 +15,7 @@ from synth.rooms.things import Piece, Top, extent, pot
 
 
 def legs(w: float, d: float, h: float, thick: float, skin: Skin) -> list[Part]:
-    """Four legs under a plate of w x d whose back is at y = 0."""
+    """Four legs of height `h` under a top of width `w` and depth `d`, with the back at y = 0."""
     parts = []
     for x, y in product((thick - w / 2, w / 2 - thick), (thick, d - thick)):
         parts += box((thick, thick, h), skin, (x, y, 0))
@@ -88,7 +88,7 @@ def row_of_books(rng: Rng, x: float, end: float, d: float, z: float, room: float
 
 
 def cabinet(rng: Rng, w: float, h: float | None = None, d: float = 0.0) -> Piece:
-    """A chest of drawers, a sideboard, a wardrobe: doors or drawers on a body."""
+    """A cabinet with doors or drawers: a chest of drawers, a sideboard or a wardrobe."""
     skin = wood(rng)
     h = h or float(rng.choice([0.45, 0.6, 0.75, 0.9, 1.2]))
     d = d or rng.uniform(0.38, 0.55)

@@ -19,7 +19,10 @@ Furniture = Callable[[Rng, float], t.Piece]
 
 @dataclass(frozen=True)
 class Kind:
-    """A room type: its furniture as (builder, min width, max width), and its small objects."""
+    """A room type, such as a kitchen: its furniture, small objects, and floor and wall materials.
+
+    pieces: (builder function, min width, max width) for each kind of furniture along the walls.
+    """
 
     pieces: Sequence[tuple[Furniture, float, float]]
     things: Sequence[t.Maker]
@@ -78,8 +81,9 @@ KINDS = {
 
 
 class Inside:
-    """A room being furnished. Tracks its bodies and the occupied floor rectangles (low, high).
+    """A room being furnished. Tracks the objects placed so far and the floor area they occupy.
 
+    The occupied area is a list of rectangles, each given by its (min, max) corners.
     mess: the amount of clutter, from 0 to 1.
     """
 
@@ -101,7 +105,7 @@ class Inside:
         return True
 
     def furnish(self, piece: t.Piece, at: np.ndarray, turn: float) -> None:
-        """Add a piece of furniture and what lies on it."""
+        """Adds a piece of furniture, and scatters small objects on its surfaces."""
         rng = self.rng
         self.bodies.append(place(piece.parts, at, turn))
         for top in piece.tops:
@@ -171,7 +175,7 @@ class Inside:
                 self.bodies.append(place(*thing))
 
     def chairs(self, piece: t.Piece, at: np.ndarray, turn: float) -> None:
-        """Chairs of one kind around a table, some pushed back."""
+        """Adds identical chairs around the table `piece`, some of them pushed back."""
         rng = self.rng
         low, high = t.extent(piece.parts)
         seed = int(rng.integers(1 << 30))
@@ -189,7 +193,10 @@ class Inside:
 
 
 def window(rng: Rng, long: float, h: float, skin: Skin) -> tuple[list[Part], dict]:
-    """A wall with a window: its parts, and the `x`, `w`, `sill` and `top` of the hole."""
+    """Builds a wall with a window. Returns its parts and a dict that describes the opening.
+
+    The keys are "x" (centre), "w" (width), and the heights "sill" and "top".
+    """
     w = rng.uniform(0.8, max(min(2.8, long - 0.8), 0.9))
     sill = float(rng.choice([0.1, 0.75, 0.9, 1.1]))
     top = min(h - 0.12, sill + rng.uniform(1.0, 1.6) + (0.6 if sill < 0.5 else 0))
@@ -255,7 +262,10 @@ def on_wall(rng: Rng, x: float, low: float) -> list[Part]:
 def _wall(
     rng: Rng, skin: Skin, long: float, h: float, has_window: bool
 ) -> tuple[list[Part], dict | None]:
-    """A wall along x, its room side at y = 0 facing +y."""
+    """Builds a wall along x, with its inner face at y = 0 facing +y.
+
+    Returns its parts, and the window opening or None.
+    """
     if has_window:
         parts, hole = window(rng, long, h, skin)
     else:
@@ -343,7 +353,7 @@ def room(rng: Rng) -> Setting:
 
 
 def wall_skin(rng: Rng, kind: Kind) -> Skin:
-    """A wall's finish; brick, blocks and tiles mostly have their own colour."""
+    """Returns a random wall material and colour. Brick, blocks and tiles are mostly unpainted."""
     finish, colour = str(rng.choice(kind.walls)), one(rng, WALLS)
     own = {"brick": (0.4, 0.17, 0.1), "blocks": (0.45, 0.44, 0.42)}
     own |= dict.fromkeys(("tile", "mosaic", "panel"), (0.7, 0.72, 0.7))

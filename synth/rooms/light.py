@@ -33,7 +33,7 @@ class Lamp:
 
 @dataclass
 class Setting:
-    """A scene: its bodies, its lighting, and the bounds for camera positions and targets."""
+    """A scene: its rigid objects, its lighting, and the bounds for cameras and look-at points."""
 
     bodies: list[Body]
     lamps: list[Lamp]
@@ -43,13 +43,17 @@ class Setting:
     near: float = 0.5  # minimum depth in a view, in metres; close-ups and paths allow less
 
     def hits(self, time: float, camera: Camera, uv: np.ndarray) -> tuple[np.ndarray, ...]:
-        """See synth.scene.Scene.hits."""
+        """Casts rays through the image positions `uv` (N, 2).
+
+        Returns the object indices (M,), world points (M, 3) and normals (M, 3) of the M rays that
+        hit a surface rather than the sky.
+        """
         _, points, normal, ids = look(triangles_at(self.bodies, time), camera, uv)
         hit = ids > 0
         return ids[hit] - 1, points[hit], normal[hit]
 
     def sees(self, time: float, camera: Camera, points: np.ndarray, _: np.ndarray) -> np.ndarray:
-        """Returns which world `points` (N, 3) on surfaces are inside the image and unoccluded."""
+        """Returns a mask of the surface `points` (N, 3, world) that are in view and unoccluded."""
         uv, z = camera.project(points)
         inside = camera.shows(uv, z)
         depth = first_hits(triangles_at(self.bodies, time).corners, camera, uv[inside])[1]
@@ -58,7 +62,7 @@ class Setting:
 
 
 def place(parts: list, at: Vector = (0, 0, 0), turn: float = 0.0) -> Body:
-    """Returns a static Body at position `at`, rotated by `turn` radians about z."""
+    """Returns `parts` as a static object at position `at`, rotated by `turn` radians about z."""
     return Body(parts, np.asarray(at, float), attitude=upright(turn))
 
 
@@ -74,7 +78,7 @@ def clouds(rng: Rng, way: np.ndarray, cover: float) -> np.ndarray:
 
 
 def sky(rng: Rng, sun: np.ndarray, kind: str) -> np.ndarray:
-    """Returns the environment map for a `kind` in SKIES. Radiance is about 1 at noon if clear."""
+    """Returns the environment map for a `kind` in SKIES. A clear noon sky has radiance about 1."""
     # Equirectangular, in Blender's convention: rows go from nadir to zenith, columns span 360 deg
     height = ((np.arange(ROWS) + 0.5) / ROWS - 0.5)[:, None] * np.pi
     around = (0.5 - (np.arange(COLUMNS) + 0.5) / COLUMNS)[None] * 2 * np.pi

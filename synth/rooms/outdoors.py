@@ -16,7 +16,7 @@ CONCRETE: Skin = "concrete", (0.5, 0.5, 0.48)
 
 
 def house(rng: Rng, w: float, shop: bool | None = None) -> list[Part]:
-    """A house front at y = 0 that faces -y."""
+    """A house of width `w`, with its front at y = 0 facing -y."""
     floors, each = int(rng.choice([1, 2, 2, 3, 4, 5])), rng.uniform(2.7, 3.3)
     d, h = rng.uniform(7, 11), floors * each + 0.3
     kinds = ["plaster", "plaster", "brick", "brick", "stonewall", "panel", "concrete"]

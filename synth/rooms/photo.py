@@ -33,7 +33,10 @@ def meter(light: np.ndarray, film: Film) -> float:
 
 
 def develop(light: np.ndarray, film: Film, exposure: float, rng: Rng) -> np.ndarray:
-    """Linear light (H, W, 3) -> RGB uint8. The noise is drawn from rng."""
+    """Converts linear RGB `light` (H, W, 3) to a uint8 photograph with camera settings `film`.
+
+    rng: the generator for the sensor noise.
+    """
     h, w = light.shape[:2]
     x = (light * exposure * film.balance).astype(np.float32)
     rows, columns = np.linspace(-0.5, 0.5, h)[:, None], np.linspace(-0.5, 0.5, w)[None]

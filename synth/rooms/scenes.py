@@ -1,7 +1,7 @@
-"""Renders rooms, streets and gardens for each layout: as views, pairs, sequences or clips.
+"""Renders rooms, streets and gardens as single views, stereo pairs, sequences or video clips.
 
-The outputs have the same keys and types as the toy scenes (synth/moge.py, stereo.py, pi3.py,
-lbm.py).
+The outputs have the same keys and types as those of the toy scene generators: synth/moge.py,
+stereo.py, pi3.py and lbm.py.
 """
 
 from dataclasses import dataclass
@@ -57,9 +57,10 @@ class Rooms:
         rng: Rng,
         blurred: bool = False,
     ) -> list[dict]:
-        """Renders a frame, in the format of scene.render, for each of `cameras` and `times`.
+        """Renders a frame for each of `cameras` and `times`: RGB and ground truth, as scene.render.
 
-        All frames share one Film. blurred: add depth of field, focused on the image centre.
+        All frames share the same simulated camera settings, such as white balance and noise level.
+        blurred: add depth of field, focused on the image centre.
         """
         from synth.rooms.blender import Stage  # needs bpy
 
@@ -78,13 +79,16 @@ class Rooms:
         return frames
 
     def _find_place(self, seed: int, index: int, stream: int) -> tuple[Rng, Setting, Triangles]:
-        """Returns (rng, a random scene, its triangles with 1 in 10 leaves for fast view search)."""
+        """Builds a random scene. Returns (rng, scene, triangles).
+
+        The triangles are for a fast search for viewpoints, and include only a tenth of the foliage.
+        """
         rng = rng_of(seed, index, STREAM + stream)
         setting = random_setting(rng, self.places)
         return rng, setting, triangles_at(setting.bodies, 0.0, 10)
 
     def view(self, seed: int, index: int, size: Size, unknown: float, stream: int) -> dict:
-        """See synth.moge.view."""
+        """Renders one image with depth and intrinsics, in the format of synth.moge.view."""
         rng, setting, outline = self._find_place(seed, index, stream)
         lens = partial(make_camera, size, np.deg2rad(rng.uniform(35, 95)))
         camera = views.find(rng, setting, outline, lens)
@@ -92,7 +96,7 @@ class Rooms:
         return with_unknown(frame, unknown, rng)
 
     def pair(self, seed: int, index: int, size: Size, near: Range, stream: int) -> dict:
-        """See synth.stereo.pair."""
+        """Renders a stereo pair with disparities, in the format of synth.stereo.pair."""
         rng, setting, outline = self._find_place(seed, index, stream)
         lens = partial(make_camera, size, np.deg2rad(rng.uniform(40, 80)))
         camera = views.find(rng, setting, outline, lens)
@@ -111,7 +115,7 @@ class Rooms:
         fov: Range | None = None,
         roll: float = 0.0,
     ) -> list[dict]:
-        """See synth.pi3.views."""
+        """Renders a static scene along a camera path, in the format of synth.pi3.views."""
         rng, setting, outline = self._find_place(seed, index, stream)
         lens = random_camera(rng, size, fov)
         drift = 0.45 if fov else 0.12
@@ -129,7 +133,7 @@ class Rooms:
         stream: int = 0,
         first: float = 0.7,
     ) -> dict:
-        """See synth.lbm.clip."""
+        """Renders a video with moving objects and point tracks, in the format of synth.lbm.clip."""
         rng, setting, outline = self._find_place(seed, index, stream)
         lens = partial(make_camera, size, np.deg2rad(rng.uniform(40, 80)))
         times = np.linspace(0, 1, frames)

@@ -22,7 +22,10 @@ Profile = Sequence[tuple[float, float]]  # corners of an outline
 
 @dataclass
 class Part:
-    """Triangles that share one finish. `uv` is in metres, or in 0..1 across a printed face."""
+    """A triangle mesh with one material, named by `finish`.
+
+    `uv` is in metres for tiled textures, and in 0..1 for an image stretched over a face.
+    """
 
     points: np.ndarray  # (V, 3)
     triangles: np.ndarray  # (F, 3) int
@@ -76,7 +79,10 @@ V_AXIS = np.array([2, 2, 2, 2, 1, 1])
 
 
 def _box_uv(corners: np.ndarray, sides: np.ndarray) -> np.ndarray:
-    """Returns uv (F, 3, 2) for triangles (F, 3, 3) on a box's sides, so text is not mirrored."""
+    """Returns UV coordinates (F, 3, 2) for the triangles `corners` (F, 3, 3) on a box's `sides`.
+
+    Each side is oriented so that text on it is not mirrored.
+    """
     row, corner = np.arange(len(sides))[:, None], np.arange(3)
     u = corners[row, corner, U_AXIS[sides][:, None]] * U_SIGN[sides][:, None]
     return np.stack([u, corners[row, corner, V_AXIS[sides][:, None]]], -1)

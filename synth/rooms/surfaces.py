@@ -90,7 +90,7 @@ def _noise(rng: Rng, low: float, slope: float = 1.4, stretch: float = 1.0) -> np
 
 
 def _cells(rng: Rng, count: int) -> tuple[np.ndarray, np.ndarray]:
-    """Tileable Voronoi cells. Returns (S, S) maps: cell index, and pixels to the cell border."""
+    """Returns (S, S) maps of tileable Voronoi cells: cell index, and border distance in pixels."""
     tree = KDTree(rng.random((count, 2)) * S, boxsize=S)
     pixels = np.mgrid[:S, :S].reshape(2, -1).T
     distance, number = (np.asarray(found) for found in tree.query(pixels, k=2))
@@ -101,7 +101,10 @@ def _cells(rng: Rng, count: int) -> tuple[np.ndarray, np.ndarray]:
 def _rows(
     rng: Rng, rows: int, columns: int, shift: float, gap: float
 ) -> tuple[np.ndarray, np.ndarray]:
-    """Bricks, planks or tiles. Returns (S, S) maps: a random value per tile, a gap mask."""
+    """Lays out bricks, planks or tiles.
+
+    Returns two (S, S) maps: a random value for each tile, and a mask of the gaps between tiles.
+    """
     y, x = np.mgrid[:S, :S] / S
     row = np.floor(y * rows).astype(int)
     across = x * columns + shift * row
@@ -154,7 +157,7 @@ def _words(rng: Rng, longest: int) -> str:
 
 
 def _pack(rng: Rng) -> np.ndarray:
-    """The front of a package: fields of colour, a name, small print (S, S, 3) uint8."""
+    """Draws a product package (S, S, 3) uint8: coloured shapes, a brand name and small print."""
     colours = rng.uniform(0.05, 0.95, (4, 3)) * rng.uniform(0.5, 1, (4, 1))
     colours[int(rng.integers(4))] = rng.uniform(0.75, 0.98)
     field, spots, ink = (_paint(colour) for colour in colours[1:])
@@ -326,7 +329,7 @@ def _factors(name: str, rng: Rng) -> tuple[np.ndarray, np.ndarray]:
 
 @cache
 def pattern(name: str) -> np.ndarray:
-    """Returns the pattern (S, S, 4) called `name`, deterministically. See the module docstring."""
+    """Returns the procedural texture `name` as (S, S, 4): RGB and height. It is deterministic."""
     rng = np.random.default_rng(zlib.crc32(name.encode()))
     kind = name.rstrip("0123456789")
     if kind in PICTURES:
@@ -338,7 +341,7 @@ def pattern(name: str) -> np.ndarray:
 
 
 def photograph(path: Path) -> np.ndarray | None:
-    """Loads an image file as a pattern. Returns None if it cannot be decoded."""
+    """Loads an image's centre square as a texture (S, S, 4), or None if it cannot be decoded."""
     image = cv2.imdecode(np.fromfile(path, np.uint8), cv2.IMREAD_COLOR)
     if image is None:
         return None
@@ -414,6 +417,9 @@ def glaze(rng: Rng) -> Skin:
 
 
 def pick(rng: Rng, name: str) -> Skin:
-    """Returns a random numbered variant of finish `name` (pack, print, page, screen), untinted."""
+    """Returns a random variant of the image material `name`, such as "pack7" for "pack".
+
+    name: pack, print, page or screen. The colour is white, so that the image is not tinted.
+    """
     count = sum(key.rstrip("0123456789") == name for key in FINISHES)
     return f"{name}{rng.integers(count)}", (1.0, 1.0, 1.0)

@@ -15,7 +15,10 @@ Maker = Callable[[Rng], list[Part]]
 
 @dataclass
 class Top:
-    """A horizontal surface for objects: its (x, y) corners, height `z` and clearance `room`."""
+    """A horizontal rectangle on which objects can stand, such as a table top.
+
+    low, high: its (x, y) corners. z: its height. room: the free height above it.
+    """
 
     low: Vector
     high: Vector

@@ -1,6 +1,6 @@
 """Exact ground truth, by casting rays through arbitrary image positions against all triangles.
 
-Colours come from Blender. Depth, normals, body ids, tracks and visibility are computed here, in
+Colours come from Blender. Depth, normals, object ids, tracks and visibility are computed here, in
 float64, from the same meshes. Nothing here needs Blender.
 """
 
@@ -22,7 +22,10 @@ class Triangles:
 
 
 def triangles_at(bodies: list[Body], time: float, leaves: int = 1) -> Triangles:
-    """Returns the world triangles at `time`. For speed, keeps only 1 in `leaves` leaf triangles."""
+    """Returns the triangles of all objects at `time`, in world coordinates.
+
+    leaves: keep only every n-th triangle of the foliage, for speed.
+    """
     corners, numbers = [], []
     for number, body in enumerate(bodies):
         rotation, position = body.pose(time)
@@ -41,8 +44,8 @@ def frame(scene: Triangles, camera: Camera) -> dict:
 def look(scene: Triangles, camera: Camera, uv: np.ndarray) -> tuple[np.ndarray, ...]:
     """Casts rays through the image positions `uv` (N, 2).
 
-    Returns z-depth (N,), world points (N, 3), normals (N, 3) and 1-based body ids (N,). For the sky
-    these are inf, nan, 0 and 0.
+    Returns z-depth (N,), world points (N, 3), normals (N, 3) and 1-based object ids (N,). For the
+    sky these are inf, nan, 0 and 0.
     """
     which, depth, _ = first_hits(scene.corners, camera, uv)
     hit = which >= 0

@@ -15,9 +15,9 @@ Pose = Callable[[np.ndarray], Camera]  # cam_to_world -> camera
 
 
 def glance(scene: Triangles, camera: Camera) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """Casts the COARSE ray grid.
+    """Previews the view of `camera` by casting a COARSE grid of N rays.
 
-    Returns depth (N,), body index (N,), which is -1 for the sky, and direction (N, 3).
+    Returns their depths (N,), object indices (N,) with -1 for the sky, and directions (N, 3).
     """
     x, y = COARSE[0] / camera.width, COARSE[1] / camera.height
     numbers = (camera.fx * x, camera.fy * y, camera.cx * x, camera.cy * y)
@@ -28,7 +28,7 @@ def glance(scene: Triangles, camera: Camera) -> tuple[np.ndarray, np.ndarray, np
 
 
 def worth(depth: np.ndarray, body: np.ndarray, near: float) -> float:
-    """Scores a view by its variety of bodies and depths.
+    """Scores a view by its variety of objects and depths. `body` is each ray's object index.
 
     Returns -1 if over 65 % of the view is sky, or anything is closer than `near`.
     """
@@ -42,7 +42,10 @@ def worth(depth: np.ndarray, body: np.ndarray, near: float) -> float:
 
 
 def find(rng: Rng, setting: Setting, scene: Triangles, camera: Pose) -> Camera:
-    """Returns the best of 6 random views. If none is acceptable, tries up to 60 until one is."""
+    """Returns the best-scoring of 6 random cameras.
+
+    If none of them is acceptable, keeps sampling until one is, up to 60 in total.
+    """
     best, chosen = -2.0, None
     small = [b for b in setting.bodies if 0.05 < np.ptp(b.parts[0].points, 0).max() < 1.2]
     for number in range(60):

@@ -123,7 +123,7 @@ def _outline_distances(alpha: np.ndarray) -> np.ndarray:
 
 
 def _visual_hull(grid: Grid, outlines: Tensor, cameras: Cameras) -> Grid:
-    """The grid filled with the largest shape that lies inside all outlines."""
+    """Returns `grid` filled with the signed distances of the silhouettes' visual hull."""
     coordinates = cameras.project(grid.nodes().view(-1, 3))
     distances = look_up(outlines, coordinates).amax(0) / grid.cell
     return grid._replace(distances=distances.view(grid.distances.shape))
@@ -166,8 +166,8 @@ def _optimize(
 ) -> tuple[Grid, Cameras]:
     """Runs one optimization stage with Adam.
 
-    The loss of a normal only affects adjacent cells, so corrections are learned at several
-    resolutions at once. The coarse corrections move whole regions of the surface.
+    The normal loss only affects the cells next to a ray's hit point. So additive corrections to the
+    grid are learned at several resolutions at once: the coarse ones move whole surface regions.
     """
     corrections = []
     for stride in STRIDES:
@@ -212,7 +212,7 @@ def _corrected(grid: Grid, corrections: list[Tensor], floor: Tensor) -> Grid:
 
 
 def _normal_loss(found: Tensor, target: Tensor, backward: Tensor) -> Tensor:
-    """Loss between normals (V, P, 3). It is robust, because the views contradict each other.
+    """Robust loss between normals (V, P, 3), since generated views can contradict each other.
 
     The length of a target normal is its confidence. Targets that face their camera have the
     largest weight, and those that face away are ignored.

@@ -50,8 +50,8 @@ def score(mesh: "Trimesh", truth: "Trimesh") -> dict[str, float]:
 def _winding_numbers(mesh: "Trimesh", centers: np.ndarray) -> np.ndarray:
     """Returns the winding number of each voxel, as (Z, Y, X + 1).
 
-    This is how often a line along x has entered the mesh before the voxel, minus how often it has
-    left. The extra last entry is the count beyond the mesh. Parts of the mesh may overlap.
+    The winding number counts how often a line along x has entered the mesh before the voxel, minus
+    how often it has left. The extra last entry is the count beyond the mesh. Parts may overlap.
     centers: (N, 3), the voxel coordinates along x, y and z.
     """
     from trimesh.intersections import mesh_plane
@@ -71,8 +71,11 @@ def _winding_numbers(mesh: "Trimesh", centers: np.ndarray) -> np.ndarray:
 
 
 def pose_as_rendered(truth: "Trimesh", folder: Path, up: str) -> None:
-    """Move a mesh into the front camera's axes as `python -m synth mvdiff --mesh` did when it
-    rendered the views in `folder`. up: the axis that points up in the mesh file, y or z.
+    """Transforms the mesh `truth` in place into the front camera's axes.
+
+    This repeats the centring, scaling and rotation that `python -m synth mvdiff --mesh` applied to
+    render the views in `folder`.
+    up: the mesh file's up axis, "y" or "z".
     """
     camera = storage.open_root(folder) / "000_front_RT.txt"
     if not storage.is_file(camera):

@@ -21,7 +21,10 @@ LIGHT = np.array([-0.36, 0.48, 0.8])  # unit vector to the light, in the camera'
 
 
 def draw_turntable(mesh: "Trimesh") -> np.ndarray:
-    """(H, W, 3) uint8: a row of renderings in colour, and one in grey that shows the shape."""
+    """Renders the mesh from six azimuths into one image (H, W, 3) uint8.
+
+    The first row is in colour. The second is grey, to show the shape.
+    """
     centered = mesh.vertices - mesh.bounds.mean(0)
     vertices = 0.95 * centered / np.linalg.norm(centered, axis=1).max()
     colors = vertex_colors(mesh)[mesh.faces].mean(1)

@@ -33,7 +33,7 @@ class Views(NamedTuple):
 
 
 def read_views(folder: Path) -> Views:
-    """Reads the views of infer.py (with or without --published) or of a rendered training object.
+    """Reads six views: an output of infer.py (--published or not), or a rendered training object.
 
     Raises ValueError or OSError with the file's name and the cause.
     """
@@ -74,7 +74,10 @@ def read_views(folder: Path) -> Views:
 
 
 def _find_files(folder: Path, kind: str) -> list[Path]:
-    """Returns the six files of `kind`, or [] if there are none. Raises if only some exist."""
+    """Returns the six views' files of `kind` ("mask", "normals" or "rgb"), or [] if there are none.
+
+    Raises FileNotFoundError if only some exist.
+    """
     names = set(storage.list_files(folder))
     found = {}
     for view in VIEWS:
@@ -90,7 +93,7 @@ def _find_files(folder: Path, kind: str) -> list[Path]:
 
 
 def _read_images(files: dict[str, list[Path]]) -> dict[str, np.ndarray]:
-    """{kind: (V, R, R, 4) RGBA in [0, 1]} for the kinds that have files."""
+    """Reads `files` as {kind: RGBA images (V, R, R, 4) in [0, 1]}. Skips kinds without files."""
     opened = {path: open_picture(path) for paths in files.values() for path in paths}
     sizes = [image.size for image in opened.values()]
     usual = max(sizes, key=sizes.count)
@@ -110,7 +113,10 @@ def _read_images(files: dict[str, list[Path]]) -> dict[str, np.ndarray]:
 
 
 def _find_alpha(images: dict[str, np.ndarray], files: dict[str, list[Path]]) -> np.ndarray:
-    """(V, R, R): the mask files if there are any, else the alpha channel of normals or colours."""
+    """Returns the views' alpha (V, R, R), from the mask files if there are any.
+
+    Without mask files, it is the alpha channel of the normal or colour images.
+    """
     if "mask" in images:
         paths = files["mask"]
         levels = images["mask"][..., 0]
