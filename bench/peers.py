@@ -17,9 +17,9 @@ python bench/peers.py unet dinov2 --rounds 7
 foundation-stereo is licensed for non-commercial use only: it is in no requirements file, and you
 decide whether you may install it. Its encoder, a download, is replaced by ours.
 
-The two implementations are timed alternately, on a CPU with one thread. A training step is the
-forward pass, the backward pass and AdamW. Our AdamW is fused, as in train.py; theirs has torch's
-defaults. The step's memory excludes the weights and the optimizer state.
+The two implementations are timed alternately. If the device is a CPU, one thread is used. A
+training step is the forward pass, the backward pass and AdamW. Our AdamW is fused, as in train.py;
+theirs has torch's defaults. The step's memory excludes the weights and the optimizer state.
 """
 
 import json

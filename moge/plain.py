@@ -359,7 +359,7 @@ def build_optimizer(model: nn.Module, recipe: Recipe) -> torch.optim.AdamW:
 
 def set_lr(optimizer: torch.optim.AdamW, step: int, recipe: Recipe) -> None:
     """Set the learning rates for 0-based `step`. "linear" warms up for 1 %, then decays to 0.
-    "halving" holds the encoder's lr at 0, warms it up, then halves both lrs at regular intervals.
+    "halving": encoder lr 0 while the new head settles, then warm-up; both lrs halve at intervals.
     """
     wait = recipe["encoder_wait"]
     for group in optimizer.param_groups:

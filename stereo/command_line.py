@@ -75,7 +75,10 @@ def _set_val(cfg: Config, val: Given) -> None:
 
 
 def _part(root: str, name: str) -> str:
-    """Returns the subfolder `name` of `root` if `root` has both train/ and val/, else `root`."""
+    """Returns the subfolder `name` of `root` if `root` has both train/ and val/, else `root`.
+
+    `convert --val` writes that layout.
+    """
     parts = {part: inside(root, part) for part in ("train", "val")}
     return str(parts[name]) if all(parts.values()) else root
 

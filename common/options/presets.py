@@ -122,7 +122,10 @@ def _record_of(weights: Path) -> dict[str, Any]:
 
 
 def _nested(leaves: _Options) -> dict[str, Any]:
-    """Turns {dotted key: value} into nested dicts and lists; the inverse of `config.flatten`."""
+    """Turns {dotted key: value} into nested dicts and lists.
+
+    This is the inverse of `config.flatten(..., lists=True)`.
+    """
     tree: dict[str, Any] = {}
     for name in dict.fromkeys(key.partition(".")[0] for key in leaves):
         prefix = f"{name}."

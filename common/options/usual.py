@@ -1,4 +1,4 @@
-"""Warns if an option of the official trainers is set to a value that is not supported here."""
+"""Warns if an official trainer's option is ignored because only another value is supported."""
 
 from collections.abc import Iterator, Mapping
 from typing import Any

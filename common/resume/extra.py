@@ -23,7 +23,7 @@ _Warn = Callable[[str], None]
 
 
 def check(extra: Mapping[str, Any]) -> None:
-    """Raises ValueError if an object in `extra` cannot be saved and loaded again."""
+    """Raises ValueError, naming the entry, if an entry of `extra` cannot be saved and reloaded."""
     for name, part in extra.items():
         _state_of(name, part)
 

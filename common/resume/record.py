@@ -39,7 +39,7 @@ class Command:
 
 @dataclass
 class Record:
-    """A run's metadata at one checkpoint. A field is None if an older version did not store it."""
+    """A run's metadata at one checkpoint. None means unknown: an older version did not store it."""
 
     # The run's identity and starting point
     name: str = ""  # a digest of its first command and weights

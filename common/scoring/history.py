@@ -396,7 +396,7 @@ def has_no_gain(path: Path) -> bool:
 
 
 def today(row: dict) -> dict:
-    """Returns a row of an old progress.json with its key "kept" renamed to "reference"."""
+    """Returns a progress.json row with commit 9c32a4c's key "kept" renamed to "reference"."""
     return {"reference" if key == "kept" else key: value for key, value in row.items()}
 
 

@@ -50,7 +50,10 @@ class _Row(NamedTuple):
 
     @property
     def change(self) -> str:
-        """The signed change as text: in per cent, or in dB for a metric in dB; "" if undefined."""
+        """The signed change as text, in per cent; "" if it is undefined.
+
+        For a metric in dB, which is already a ratio, it is the difference in dB.
+        """
         difference = self.after - self.before
         if not math.isfinite(difference):
             return ""

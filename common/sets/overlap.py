@@ -149,7 +149,7 @@ def write_trained(folder: Path, earlier: set[ImageId], images: _Images, say: _Sa
 
 
 def warn_if_trained(weights: str | Path | None, sets: Callable[[], Sequence[_Opened]]) -> None:
-    """For eval.py: warns about evaluation samples that `weights` were trained on.
+    """For eval.py: warns about evaluation samples in the training data of the run of `weights`.
 
     sets(): returns the evaluation sets. It is called only if the weights' run has a list of its
     training images. All ranks must call this function.

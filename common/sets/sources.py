@@ -272,8 +272,9 @@ class Sources:
         """Returns whether `source`, found at a new path, may replace the samples of `entry`.
 
         Common images are not enough: they may now come with other labels, and the entry's samples
-        may be the only copy of the old labels. All files of `entry` must therefore match if both
-        the name and the parent folder have changed, or if the images are outside `source.path`.
+        may be the only copy of the old labels. All files of `entry` must therefore match if it had
+        another name and came from outside the folder being converted, or if the images are outside
+        `source.path`.
         """
         if entry.name not in self.absent:
             return False
@@ -372,9 +373,9 @@ class Sources:
     def check(self, items: Mapping[Source, Item]) -> None:
         """Checks that each source's output files (`items`) may be written, and raises if not.
 
-        First stores the new paths of sources that have moved. Without --overwrite, raises
-        OtherSource if a source has the name of a different, already converted recording, whose
-        samples may be its only remaining copy.
+        Without --overwrite, raises OtherSource if a source has the name of a different, already
+        converted recording, whose samples may be its only remaining copy. Then stores the new paths
+        of sources that have moved, and calls `Outputs.check`.
         """
         folder = self.outputs.folder
         for source in [] if self.outputs.overwrite else self.all:

@@ -386,7 +386,10 @@ def _release_file(file: _File) -> bool:
 
 
 def _release() -> None:
-    """Closes the data sets' files and threads. Runs before every fork, even a user's own."""
+    """Closes the data sets' files and threads before a fork, also for a user's own DataLoader.
+
+    Does nothing if the data set's own code forks.
+    """
     if getattr(_inside, "depth", 0):  # the user's code starts processes of its own
         return
     with _lock:

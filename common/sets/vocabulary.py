@@ -22,7 +22,7 @@ _OTHER_NAMES = {
 def misnamed_keys(item: Item, keys: Collection[str]) -> Iterator[str]:
     """Yields a warning for each extra key of `item` that looks like a misnamed built-in key.
 
-    keys: the built-in keys that the trainer reads.
+    keys: the built-in keys that the trainer reads. Those that `item` already has give no warning.
     """
     for key in item.forms or ():
         if key in keys or key in item.understood:

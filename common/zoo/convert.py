@@ -130,7 +130,8 @@ def save(path: Path, weights: dict[str, Tensor], metadata: dict, content: dict) 
 def refuse_run(folder: Path) -> None:
     """Raises ValueError if `folder` holds a run's checkpoints.
 
-    An export in that folder would be loaded instead of the run's checkpoints.
+    Passing that folder as weights must keep loading those checkpoints, but an exported
+    model.safetensors would take precedence over them.
     """
     if find_checkpoint(folder) or find_best(folder):
         raise ValueError(f"{folder} contains a run's checkpoints: choose another folder")

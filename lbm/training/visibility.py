@@ -1,6 +1,7 @@
 """Implements the option `train_visibility`, which sets how point visibility is trained.
 
-null: when fine-tuning, upweight rare occluded points; see `loss.with_balanced_visibility`.
+null: when fine-tuning, upweight occluded points in each clip that has few of them; see
+`loss.with_balanced_visibility`.
 true: use the published loss.
 false: only replay samples train the head that predicts visibility and uncertainty. Dropping just
 the visibility loss would not be enough, because the two outputs share all their layers.

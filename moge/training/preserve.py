@@ -93,6 +93,8 @@ def protected(
 ) -> _Loss:
     """Wraps `total_loss` for one micro-batch, to add distillation from the initial weights.
 
+    The wrapper also turns off the label losses of the outputs in `cfg.preserve`.
+
     `micro_batch` must still be on the CPU. If it needs the teacher, this runs the teacher on the
     network's inputs (`image`, `tokens`, `inputs`).
     """
@@ -186,9 +188,10 @@ def _describe_untrained(output: str, label: str) -> str:
 
 
 def left_to_teacher(batch: dict[str, Any], cfg: Config, state: TrainState) -> dict[str, Tensor]:
-    """Returns {output: bool mask (B,)}: the images that lack labels and so need the teacher.
+    """Returns {protected output: bool mask (B,) of the images that need the teacher for it}.
 
-    `batch` must be on the CPU. Returns {} if the batch does not need the teacher.
+    An image needs the teacher if it lacks labels for the output, or its label type has no loss for
+    the output. `batch` must be on the CPU. Returns {} if no image needs the teacher.
     """
     if not (state.protected and state.teacher):
         return {}

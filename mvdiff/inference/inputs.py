@@ -20,7 +20,10 @@ SIZE_RANGE = (0.4, 0.75)  # minimum and maximum of that fraction
 
 
 def has_alpha(image: Image.Image) -> bool:
-    """Returns whether any pixel has alpha below 255. A fully opaque channel does not count."""
+    """Returns whether any pixel has alpha below 255.
+
+    A fully opaque alpha channel, which many programs write, does not count.
+    """
     return bool(np.min(np.asarray(image.convert("RGBA").getchannel("A"))) < 255)
 
 

@@ -50,7 +50,7 @@ _SIZE_MARGIN = 0.04  # widens the measured size range, because a small sample mi
 
 
 def from_config(unet_config: dict[str, Any]) -> Settings:
-    """Returns the sampling settings in a UNet config, where earlier versions stored all of them."""
+    """Returns the sampling settings in a UNet config. Earlier versions stored only these."""
     return {key: unet_config[name] for key, name in _IN_CONFIG.items() if name in unet_config}
 
 
