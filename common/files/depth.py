@@ -107,9 +107,8 @@ def some_stored(paths: list[Path]) -> list[np.ndarray]:
 def is_stretched(stored: np.ndarray) -> bool:
     """Whether depth (H, W) was normalized so that its farthest point is the dtype's maximum.
 
-    For floats, that maximum is 1. Two other kinds of map also reach it, but return False: sensor
-    maps that use it for invalid pixels (most of their values are small), and outdoor maps in which
-    it covers much of the image.
+    For floats, the maximum is 1. Returns False for a sensor's map, which marks invalid pixels with
+    the maximum but has mostly small values, and for an outdoor map with large areas at the maximum.
     """
     top = np.iinfo(stored.dtype).max if stored.dtype.kind in "iu" else 1
     stored = stored[np.isfinite(stored)]

@@ -36,7 +36,7 @@ def write_depth(
     """Writes a depth map (H, W) as a log-encoded 16-bit PNG.
 
     Code 0 is unknown, 65535 is infinitely far, and 1 + 65533 t is the depth near^(1 - t) * far^t,
-    with `near` and `far` stored in text chunks. Non-positive depth becomes unknown. As in the
+    with `near` and `far` stored in text chunks. NaN and finite depth <= 0 become unknown. As in the
     official code, depth is clipped to at least 1e-5 and at most 1e5 * near. The relative error is
     below 1e-4.
 

@@ -1,4 +1,4 @@
-"""Finds modules that shadow each other after a new version was copied over an old one."""
+"""Finds stale modules that were left behind by copying an upgrade over the old folders."""
 
 import os
 import sys

@@ -555,7 +555,7 @@ def camera(*order: int) -> Callable:
 
 
 def zoomed(by: float) -> Callable:
-    """Returns a `Reading.frames` function that divides the focal lengths by `by`."""
+    """Returns a transform of the frames that divides their focal lengths by `by`."""
     return each(lambda view: {"intrinsics": view.intrinsics / [[by, 1, 1], [1, by, 1], [1, 1, 1]]})
 
 

@@ -23,7 +23,7 @@ class Mistake(ValueError):
 
 
 class Form(NamedTuple):
-    """The shape and dtype of an extra key's value."""
+    """The shape and dtype of a value that the user adds to a sample, such as their own label."""
 
     shape: Shape
     dtype: np.dtype | None  # None if the value is not a numeric array

@@ -163,7 +163,7 @@ class RunData:
 
     @property
     def scored(self) -> list[Opened]:
-        """The validation and reference sets."""
+        """The sets that validation scores: the held-out ones, and those that measure forgetting."""
         return [it for it in self.opened if it.role in ("val", "keep")]
 
     def extra_keys(self) -> set[str]:

@@ -1,4 +1,4 @@
-"""Locates a user's data set file in its project, so that its imports work as they do there."""
+"""Finds the package and import folders of a user's data set file, so that its imports work."""
 
 import re
 import sys

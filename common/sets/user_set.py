@@ -200,7 +200,7 @@ class UserSet:
         return results
 
     def warn(self, text: str) -> None:
-        """Print a warning about the class, and keep it for a run's log."""
+        """Prints a warning about the user's data set class, and keeps it for the run's log."""
         line = f"WARNING: {self}: {text}"
         if line not in self.warnings:
             self.warnings.append(line)

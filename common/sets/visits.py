@@ -1,7 +1,8 @@
 """Seeds the random choices of a user's data set class.
 
 A "visit" is the reading of one training sample. During a visit, the choices depend on the run's
-seed and the sample's position. At other times they depend only on the item's index.
+seed and on how many samples the run has read before. In validation and evaluation, they depend
+only on the index into the data set.
 """
 
 import hashlib

@@ -15,10 +15,10 @@ _UNCHANGED = "initial weights, unchanged"
 
 
 def log_result(state: TrainState, script: str, inputs: str) -> None:
-    """Logs the run's resulting weights and the next command, unless the run was interrupted.
+    """Logs the final weights' path and an infer.py command, unless the run was interrupted.
 
     script: the path of train.py.
-    inputs: placeholders for the input arguments of the infer.py in the same folder.
+    inputs: the placeholders in that command, such as "IMAGE".
     """
     log = state.log
     folder = log.folder / "checkpoint"

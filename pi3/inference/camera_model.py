@@ -129,8 +129,8 @@ def misfits(cameras: Cameras, points: np.ndarray, sights: Sights, is_rough: bool
 def _with_zoom(cameras: Cameras, sights: Sights) -> tuple[float, float]:
     """Refits with one focal length per view. Returns (cost, largest ratio of the focal lengths).
 
-    The cost is infinite if the focal lengths hardly differ. The views are registered from scratch,
-    because the previous fit would have mistaken a zoom for forward motion.
+    If the focal lengths hardly differ, there is no zoom, and the returned cost is infinite. The
+    views are registered from scratch: the previous fit would have mistaken a zoom for motion.
     """
     views = len(cameras.scale)
     counts = np.bincount(sights.view, minlength=views)

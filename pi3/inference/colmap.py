@@ -1,6 +1,6 @@
 """Images, cameras and points as a COLMAP project, for `infer.py --colmap`.
 
-images/                                    full size and upright, with alpha and ASCII names
+images/                                    full size, upright, alpha kept; ASCII file names
 sparse/0/{cameras,images,points3D}.bin     COLMAP's binary format; tools/colmap.py reads it
 
 COLMAP's poses are world-to-camera, and its first pixel centre is at (0.5, 0.5).

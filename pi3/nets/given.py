@@ -40,7 +40,7 @@ class Given(NamedTuple):
         return self._replace(values=values, masks=masks)
 
     def conditions(self, device: torch.device) -> Conditions | None:
-        """Returns the inputs as the network's `Conditions`, or None if no view has any."""
+        """Packs the given depth, rays and poses for the network. Returns None if none is given."""
         if not any(mask.any() for mask in self.masks.values()):
             return None
         values = {name: value.to(device) for name, value in self.values.items()}
