@@ -91,7 +91,9 @@ class Edited:
     def disturb(self, step: int, code: str) -> None:
         """In a run with disturbed=True, run code before the network's step 0, 1, ..."""
         body = textwrap.indent(textwrap.dedent(code).strip("\n"), "    ")
-        self.after("micro_batches = ", f"if step == {step} and os.environ['DISTURBED']:\n{body}")
+        self.after(
+            "micro_batches = next", f"if step == {step} and os.environ['DISTURBED']:\n{body}"
+        )
 
     def words(self, workspace: str, *options: dict) -> list[str]:
         return self.system.words(self.data, self.project / workspace, SHORT, *options)
