@@ -839,7 +839,7 @@ def _print_summary(model: nn.Module, recipe: Recipe, written: Recipe, world_size
     trainable = sum(p.numel() for p in model.parameters() if p.requires_grad)
     _print(f"recipe: {recipe}")
     wanted, used = written | written["model"], known_arguments(Pi3, recipe["model"]) | recipe
-    if names := [key for key in wanted if not np.array_equal(wanted[key], used.get(key))]:
+    if names := [key for key in wanted if not np.array_equal(wanted[key], used.get(key, ()))]:
         _print(f"note: this run does not use these entries of plain.py: {', '.join(names)}")
     _print(f"images per step: {recipe['batch_size'] * recipe['accumulation'] * world_size}")
     _print(f"parameters: {trainable / 1e6:.1f} M trained, {(total - trainable) / 1e6:.1f} M frozen")
