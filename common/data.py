@@ -177,6 +177,10 @@ class Guarded:
         raise Unreadable(f"sample {key}: {len(bad)} attempts failed: {reasons}") from last_error
 
 
+def _is_shared(tensor: torch.Tensor) -> bool:
+    return tensor.is_cpu and tensor.is_shared()
+
+
 def _exceeds(bad: int, good: int, limit: float) -> bool:
     """Whether one rank's counts show that more than the share `limit` of the data is unreadable.
     At the limit, the chance of so many is at most exp(-evidence), by the Chernoff bound.
@@ -296,7 +300,7 @@ class Batches:
             batch = self._wait_for_samples(keys, batch)
         self.count(batch)
         # In shared memory, each tensor of the steps that wait their turn would keep a file open
-        return with_tensors(batch, lambda it: it.clone() if it.is_cpu and it.is_shared() else it)
+        return with_tensors(batch, lambda value: value.clone() if _is_shared(value) else value)
 
     def _wait_for_data(self, keys: list, error: Exception) -> dict:
         """Read a batch here that the loader has failed at, as soon as that is possible."""
