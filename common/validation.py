@@ -379,7 +379,7 @@ class Validation:
     def _keep(self, place: dict, *names: str) -> None:
         """Writes the model's weights to the files `names`.
 
-        place: metadata to store: "step", and "share" (the factor) for interpolated weights.
+        place: metadata to store: "step", and for interpolated weights their factor as "share".
         """
         about = self.state.about | place
         about |= {"run": self.progress.run} if self.progress.run else {}

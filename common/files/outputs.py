@@ -558,9 +558,10 @@ def unstaged(text: str | Path) -> str:
 
 @contextmanager
 def naming_earlier(result: Path) -> Iterator[None]:
-    """Adds a note to errors in the `with` block that the existing results are from an earlier run.
+    """If the `with` block fails, notes in the error that the results are from an earlier run.
 
-    The note is added only if the file `result` already existed and has not been replaced.
+    This applies to OSError, ValueError and KeyboardInterrupt, except for `InTheWay`, and only if
+    the file `result` already existed and has not been replaced.
     """
     before = _identity(result)
     try:

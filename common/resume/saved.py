@@ -65,7 +65,7 @@ class Saved(dict):
 
     @property
     def training(self) -> dict:
-        """The state of the optimizer, the loss scale and the log; {} for weights alone."""
+        """The state of the optimizer, GradScaler and log; {} if only weights were loaded."""
         return self.get("optimizer", {})
 
     @cached_property

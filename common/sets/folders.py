@@ -1,7 +1,7 @@
 """Images with depth in plain folders, read as sequences by pi3 and as single frames by moge.
 
-color/NAME.*, depth/NAME.*                 or NAME.rgb.* and NAME.depth.* in one folder
-intrinsics.txt or camera.json for all      or intrinsics/NAME.txt for each
+Frames:      color/NAME.* and depth/NAME.*, or NAME.rgb.* and NAME.depth.* in one folder
+Intrinsics:  intrinsics.txt or camera.json for all frames, or intrinsics/NAME.txt per frame
 
 The folders may have other names, see COLOUR and DEPTH.
 """

@@ -20,7 +20,7 @@ IDS_FILE = ".image_ids.json"
 def load_ids(copy: Path) -> Callable[[str], ImageId | None]:
     """Returns a function that maps a sample's name to the ID of its original image, or to None.
 
-    Original data sets, and copies made by earlier versions, have no stored IDs.
+    copy: a prepared data set. Unprepared sets, and those prepared by earlier versions, have no IDs.
     """
     numbers = _read(copy)
     return lambda name: divmod(numbers[name], 2**32) if name in numbers else None

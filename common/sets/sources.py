@@ -299,7 +299,8 @@ class Sources:
     def _name(self, source: Source) -> str:
         """Returns the name in the converted set for a source that has matched no entry so far.
 
-        This may be a stored source's name. `Outputs` then decides whether it may be replaced.
+        A name that is taken gets a number, unless the source can take over the unmatched entry of
+        that name. `Outputs` then decides whether that entry's files may be overwritten.
         """
         name = source.given
         namesake = self.absent.get(name)

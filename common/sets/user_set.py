@@ -169,9 +169,9 @@ class UserSet:
     def probe(self, read: Callable[[int], T], keys: Collection[str] = ()) -> list[T]:
         """Calls `read` on a few evenly spaced items, so that mistakes show before the first step.
 
-        Returns the results. Unreadable items are skipped, since training replaces them, but if all
-        items fail the first error is raised.
-        keys: the reader's keys that are easily misnamed, see vocabulary.py.
+        Returns the results. A malformed item raises `Mistake`. Unreadable items are skipped, since
+        training replaces them, but if all items fail the first error is raised.
+        keys: warn if an item seems to have one of these keys under another name (vocabulary.py).
         """
         results = []
         errors = []

@@ -49,7 +49,10 @@ class Finding(NamedTuple):
     picture: np.ndarray | None = None  # (H, W, 3) uint8, for `tools/data.py check`
 
     def describe(self, order: bool = False) -> str:
-        """Formats the fault and its setting. order: phrase the setting as an instruction."""
+        """Returns a message with the fault and, if known, the config setting that corrects it.
+
+        order: phrase the correction as an instruction ("set ...").
+        """
         if not self.setting:
             return self.fault
         if order:

@@ -49,8 +49,9 @@ class UnusedHeads:
                 self.parts[name] = module
 
     def check(self, finished: bool, dropped: Tensor | None = None) -> None:
-        """Checks the gradients of the step that just finished. All ranks must call this.
+        """Warns of parts or steps without a gradient. All ranks must call this after each step.
 
+        finished: whether this is the run's last step, at which pending warnings are printed.
         dropped: a scalar tensor, the fraction of this rank's batches left out of the gradient.
         """
         self._empty.add(dropped)

@@ -90,10 +90,10 @@ def _reprojection_error(cameras: Cameras, sights: Sights) -> float:
 
 
 def confirmed_depth_error(error: float) -> float:
-    """Returns the expected relative depth error, given the median reprojection `error` in pixels.
+    """Returns the relative standard deviation of the depth prior in bundle adjustment.
 
-    Loosely constrained depth would absorb the noise of the matches. Cameras that only rotate would
-    then get a spurious translation and wrong intrinsics.
+    A small median reprojection `error` (pixels) tightens the prior. With a loose prior, depth would
+    absorb match noise, giving rotation-only cameras a spurious translation and wrong intrinsics.
     """
     return min(DEPTH_ERROR, _DEPTH_ERROR_PER_PIXEL * max(error, PIXEL_ERROR))
 

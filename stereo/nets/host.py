@@ -109,6 +109,7 @@ def image_tensor(
     The result is float32, except that a uint8 image stays uint8 if `white` is 255.
     image: an array (H, W, 3) in 0..255, or a tensor (3, H, W), either uint8 or float in 0..1.
         A single channel is repeated three times.
+    white: the white level of the result, either 1 or 255.
     batches: also accept a tensor (B, 3, H, W), and keep its batch dimension.
     """
     pixels, given_white = _checked(image, (3, 1), batches)
@@ -124,7 +125,7 @@ def image_tensor(
 def image_array(image: Tensor | np.ndarray, alpha: bool = False) -> np.ndarray:
     """Converts an image (see `image_tensor`) to a uint8 array (H, W, 3).
 
-    alpha: also accept an alpha channel, and keep it.
+    alpha: also accept RGBA or grey with alpha, and return it with its 4 or 2 channels.
     """
     pixels, white = _checked(image, (4, 3, 2, 1) if alpha else (3, 1), batches=False)
     if pixels.dtype != torch.uint8:

@@ -1,7 +1,7 @@
 """Furniture and fittings.
 
-Each function takes a random generator and a width, and returns a Piece that stands on z = 0, with
-its back at y = 0 and its front facing +y.
+Each function that returns a Piece takes a random generator and a width. The Piece stands on z = 0,
+with its back at y = 0 and its front facing +y.
 """
 
 from itertools import product
