@@ -17,7 +17,7 @@ reproduce the paper. The differences that change the trained model:
 - Clips are sampled with replacement, for 100,000 steps instead of 150 epochs (103,000 steps).
 - Fine-tuning stretches frames to the crop's aspect ratio, as inference does.
 
-Rerun the same command to resume with the run's original settings. This file needs only model.py,
+Rerun the same command to resume with the saved hyperparameters. This file needs only model.py,
 loss.py and nets/. Only train.py has: packed and remote data, data checks, replacing
 unreadable samples, validation, numbered checkpoints, LoRA and torch.compile.
 """
@@ -133,7 +133,8 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
         start = saved.get("step", 0)
         log = _LossLog(args.out, start, rank)
     model.to(device).train()
-    _print_summary(model, recipe, choose_recipe(args, {}), world_size, device)
+    _print_summary(model, recipe, choose_recipe(args, {}), world_size)
+    _print(describe_kernel(recipe["model"].get("msda", "auto"), device))
 
     optimizer = build_optimizer(model, recipe)
     scaler = torch.GradScaler(device.type, enabled=amp_dtype(device) == torch.float16)
@@ -730,19 +731,19 @@ def _print_device(device: torch.device, world_size: int) -> None:
     _print(f"device: {device.type}, {amp_dtype(device) or torch.float32}, {processes}")
 
 
-def _print_summary(
-    model: nn.Module, recipe: Recipe, written: Recipe, world_size: int, device: torch.device
-) -> None:
+def _print_summary(model: nn.Module, recipe: Recipe, written: Recipe, world_size: int) -> None:
     total = sum(parameter.numel() for parameter in model.parameters())
     trainable = sum(p.numel() for p in model.parameters() if p.requires_grad)
     _print(f"recipe: {recipe}")
-    wanted, used = written | written["model"], recipe["model"] | recipe
-    del wanted["resnet18"]  # "starting from ..." has shown whether it is used
-    if names := [key for key in wanted if not np.array_equal(wanted[key], used.get(key))]:
-        _print(f"note: this run does not use these entries of plain.py: {', '.join(names)}")
+    wanted = written | written["model"]
+    used = recipe["model"] | recipe
+    if not recipe["resnet18"]:  # the run did not start from ImageNet weights
+        del wanted["resnet18"]
+    text = lambda value: repr(value).replace("(", "[").replace(")", "]")  # tuples equal lists
+    if names := [key for key in wanted if text(wanted[key]) != text(used.get(key))]:
+        _print(f"note: this run changes or ignores these entries of plain.py: {', '.join(names)}")
     _print(f"clips per step: {recipe['batch_size'] * recipe['accumulation'] * world_size}")
     _print(f"parameters: {trainable / 1e6:.1f} M trained, {(total - trainable) / 1e6:.1f} M frozen")
-    _print(describe_kernel(recipe["model"].get("msda", "auto"), device))
 
 
 def _print_resume(path: Path, saved: dict[str, Any], recipe: Recipe, steps: int | None) -> None:

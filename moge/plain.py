@@ -20,7 +20,7 @@ reproduce the paper. The differences that change the trained model:
 - Fine-tuning takes a batch's aspect ratio from its first image.
 - On a GPU the network runs in 16 bits, not in float32. The EMA has a warm-up.
 
-Rerun the same command to resume with the run's original settings. This file needs only model.py,
+Rerun the same command to resume with the saved hyperparameters. This file needs only model.py,
 loss.py and nets/. Only train.py has: MoGe-2 from scratch, packed and remote data, data checks,
 replacing unreadable samples, validation, numbered checkpoints and LoRA.
 """
@@ -855,11 +855,13 @@ def _print_summary(model: nn.Module, recipe: Recipe, written: Recipe, world_size
     total = sum(parameter.numel() for parameter in model.parameters())
     trainable = sum(p.numel() for p in model.parameters() if p.requires_grad)
     _print(f"recipe: {recipe}")
-    wanted, used = written | written["model"], recipe["model"] | recipe
-    if wanted["preserve"] is None:  # asks for the automatic choice
-        del wanted["preserve"]
-    if names := [key for key in wanted if not np.array_equal(wanted[key], used.get(key))]:
-        _print(f"note: this run does not use these entries of plain.py: {', '.join(names)}")
+    wanted = written | written["model"]
+    used = recipe["model"] | recipe
+    if wanted["preserve"] is None and ("protect" in recipe or not recipe["whole_frame"]):
+        del wanted["preserve"]  # it was chosen automatically, or this is no fine-tuning run
+    text = lambda value: repr(value).replace("(", "[").replace(")", "]")  # tuples equal lists
+    if names := [key for key in wanted if text(wanted[key]) != text(used.get(key))]:
+        _print(f"note: this run changes or ignores these entries of plain.py: {', '.join(names)}")
     _print(f"images per step: {recipe['batch_size'] * recipe['accumulation'] * world_size}")
     _print(f"parameters: {trainable / 1e6:.1f} M trained, {(total - trainable) / 1e6:.1f} M frozen")
     if recipe["preserve"]:

@@ -15,7 +15,7 @@ reproduce the paper. The differences that change the trained model:
   or hold out.
 - CLIP's input is resized without antialiasing, as in the official code. train.py matches inference.
 
-Rerun the same command to resume with the run's original settings. This file needs only model.py,
+Rerun the same command to resume with the saved hyperparameters. This file needs only model.py,
 loss.py and nets/, and tiny/ for --tiny. Only train.py has: cached latents, other views and kinds of
 noise, colours without normals, packed and remote data, data checks, replacing unreadable
 samples, validation, numbered checkpoints, LoRA and torch.compile.
@@ -98,7 +98,7 @@ PUBLISHED: Recipe = {
     "log_every": 20,  # steps
     "save_every": 500,  # steps
 }
-# Stage 2: train only the new cross-domain attention between colours and normals
+# Stage 2: train only the new attention between colours and normals. Overrides PUBLISHED and TINY
 STAGE_2: Recipe = {
     "stage": 2,
     "trained": "_joint_mid.",
@@ -771,9 +771,11 @@ def _print_summary(model: nn.Module, recipe: Recipe, written: Recipe, world_size
     total = sum(parameter.numel() for parameter in model.parameters())
     trainable = sum(p.numel() for p in model.parameters() if p.requires_grad)
     _print(f"recipe: {recipe}")
-    wanted, used = written | written["model"], recipe["model"] | recipe
-    if names := [key for key in wanted if not np.array_equal(wanted[key], used.get(key))]:
-        _print(f"note: this run does not use these entries of plain.py: {', '.join(names)}")
+    wanted = written | written["model"]
+    used = recipe["model"] | recipe
+    text = lambda value: repr(value).replace("(", "[").replace(")", "]")  # tuples equal lists
+    if names := [key for key in wanted if text(wanted[key]) != text(used.get(key))]:
+        _print(f"note: this run changes or ignores these entries of plain.py: {', '.join(names)}")
     _print(f"objects per step: {recipe['batch_size'] * recipe['accumulation'] * world_size}")
     _print(f"parameters: {trainable / 1e6:.1f} M trained, {(total - trainable) / 1e6:.1f} M frozen")
 

@@ -18,7 +18,7 @@ train.py for the official recipe. The differences that change the trained model:
 - Sequences are sampled from one folder, not from a weighted mixture of data sets.
 - Fine-tuning resizes whole frames, as inference does.
 
-Rerun the same command to resume with the run's original settings. This file needs only model.py,
+Rerun the same command to resume with the saved hyperparameters. This file needs only model.py,
 loss.py and nets/. Only train.py has: stages 2 and 3 (large images, the confidence head), Pi3X, more
 data layouts, sequences without depth, data checks, replacing unreadable samples, validation,
 numbered checkpoints, LoRA, FSDP and torch.compile.
@@ -838,9 +838,11 @@ def _print_summary(model: nn.Module, recipe: Recipe, written: Recipe, world_size
     total = sum(parameter.numel() for parameter in model.parameters())
     trainable = sum(p.numel() for p in model.parameters() if p.requires_grad)
     _print(f"recipe: {recipe}")
-    wanted, used = written | written["model"], known_arguments(Pi3, recipe["model"]) | recipe
-    if names := [key for key in wanted if not np.array_equal(wanted[key], used.get(key, ()))]:
-        _print(f"note: this run does not use these entries of plain.py: {', '.join(names)}")
+    wanted = written | written["model"]
+    used = known_arguments(Pi3, recipe["model"]) | recipe
+    text = lambda value: repr(value).replace("(", "[").replace(")", "]")  # tuples equal lists
+    if names := [key for key in wanted if text(wanted[key]) != text(used.get(key, ()))]:
+        _print(f"note: this run changes or ignores these entries of plain.py: {', '.join(names)}")
     _print(f"images per step: {recipe['batch_size'] * recipe['accumulation'] * world_size}")
     _print(f"parameters: {trainable / 1e6:.1f} M trained, {(total - trainable) / 1e6:.1f} M frozen")
 

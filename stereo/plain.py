@@ -16,7 +16,7 @@ reproduce the paper. The differences that change the trained model:
 - Pairs are sampled with replacement from one folder, not from a weighted mixture of data sets.
 - The EMA has a warm-up, which matters in short runs.
 
-Rerun the same command to resume with the run's original settings. This file needs only model.py,
+Rerun the same command to resume with the saved hyperparameters. This file needs only model.py,
 loss.py and nets/. Only train.py has: twenty data layouts, packed and remote data, data checks,
 replacing unreadable samples, validation, numbered checkpoints, LoRA and torch.compile.
 """
@@ -726,8 +726,9 @@ def _print_summary(model: nn.Module, recipe: Recipe, written: Recipe, world_size
     _print(f"recipe: {recipe}")
     wanted = written | written["model"]
     used = recipe["model"] | recipe | {"bn_frozen": recipe["freeze_bn"]}
-    if names := [key for key in wanted if not np.array_equal(wanted[key], used.get(key))]:
-        _print(f"note: this run does not use these entries of plain.py: {', '.join(names)}")
+    text = lambda value: repr(value).replace("(", "[").replace(")", "]")  # tuples equal lists
+    if names := [key for key in wanted if text(wanted[key]) != text(used.get(key))]:
+        _print(f"note: this run changes or ignores these entries of plain.py: {', '.join(names)}")
     _print(f"pairs per step: {recipe['batch_size'] * recipe['accumulation'] * world_size}")
     _print(f"parameters: {trainable / 1e6:.1f} M trained, {(total - trainable) / 1e6:.1f} M frozen")
 

@@ -1258,3 +1258,34 @@ def test_a_model_argument_that_has_no_effect_is_named(system, key, data, tmp_pat
     edited["model"] = edited["model"] | {key: True}
     with mock.patch(f"{__name__}.narrow", return_value=edited):
         assert key in replaced(train(system, data, tmp_path, "--tiny", "--steps", 0).output)
+
+
+def resumed_after_edit(system, data, folder, before: dict, after: dict) -> list[str]:
+    """The entries that a run names if it began with `before`, and the file now has `after`."""
+    saved = load(folder)
+    torch.save(saved | {"recipe": saved["recipe"] | before}, checkpoint_path(folder))
+    with mock.patch(f"{__name__}.narrow", return_value=narrow(system) | after):
+        return replaced(train(system, data, folder, "--tiny", "--steps", 2, "--seed", 3).output)
+
+
+def test_added_entries_of_any_type_are_named_only_if_edited(system, data, out, tmp_path):
+    same = {"ragged": [(100, (96, 128))], "tensors": {"a": torch.ones(2)}, "pair": (1, 2)}
+    before = same | {"pair": [1, 2], "by_size": {(8, 8): torch.ones(2)}}
+    after = same | {"by_size": {(8, 8): torch.zeros(2)}}
+    names = resumed_after_edit(system, data, shutil.copytree(out, tmp_path / "out"), before, after)
+    assert after.keys() & names == {"by_size"}
+
+
+@pytest.mark.parametrize(
+    ("system", "before", "key", "is_named"),
+    [
+        ("lbm", {"resnet18": "other.pt"}, "resnet18", True),
+        ("lbm", {"resnet18": None}, "resnet18", False),
+        ("moge", {"whole_frame": True, "preserve": []}, "preserve", True),
+        ("moge", {"whole_frame": True, "preserve": [], "protect": []}, "preserve", False),
+    ],
+    indirect=["system"],
+)
+def test_an_automatic_value_is_no_edit(system, before, key, is_named, data, out, tmp_path):
+    names = resumed_after_edit(system, data, shutil.copytree(out, tmp_path / "out"), before, {})
+    assert (key in names) == is_named
