@@ -326,6 +326,15 @@ def test_a_teacher_in_the_reserved_field_is_refused(tmp_path, tmp_path_factory):
     assert "error: state.teacher is reserved" in trainer.run("run", code=2)
 
 
+def test_pi3_warns_of_a_teacher_in_the_reserved_field(tmp_path, tmp_path_factory):
+    """A loop that does not pass it to the step trained correctly in 0.15, so it is not refused."""
+    trainer = Edited("pi3", tmp_path, tmp_path_factory)
+    trainer.before("step = run.restore(", "state.teacher = nn.Linear(1, 1).requires_grad_(False)")
+    step = "out = train_step(net, ready, micro_batches, state, cfg, step, total_steps)"
+    trainer.replace(r"out = train_step\(", step)
+    assert "WARNING: state.teacher is reserved" in trainer.run("run", {"max_steps": 1})
+
+
 @pytest.mark.parametrize("name", one_of(NAMES, "moge"))
 def test_an_added_parameter_group_with_the_named_keys_trains(name, tmp_path, tmp_path_factory):
     keys = {"factor": 1} if name == "lbm" else {"base_lr": 1e-3}
