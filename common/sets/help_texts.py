@@ -79,10 +79,11 @@ image among good ones, unless its depth is flipped.
 def describe(command: argparse.ArgumentParser, *paragraphs: str, usage: str | None = None) -> None:
     """Shows `paragraphs` below the options in a subcommand's --help, with their line breaks.
 
-    usage: the script's docstring. It is shown above the options, without the example commands of
-    other subcommands.
+    usage: the script's docstring. It is shown above the options, without the examples of other
+    subcommands and the paragraphs that begin with another subcommand's name.
     """
-    others = rf"^python \S+ (?!{command.prog.split()[-1]} ).*\n"
+    name = command.prog.split()[-1]
+    others = rf"^python \S+ (?!{name} ).*\n|^\n`(?!{name}`)\w+` (.+\n)+"
     command.description = re.sub(others, "", usage, flags=re.M) if usage else command.description
     command.epilog = "\n".join(paragraphs)
     command.formatter_class = argparse.RawDescriptionHelpFormatter

@@ -54,5 +54,6 @@ def test_a_switch_of_stereo_needs_no_value(words, hiera, monkeypatch):
 def test_the_help_of_convert_has_an_example_and_explains_its_source(name):
     text = script(f"{name}/tools/data.py", "convert", "--help")
     assert re.findall(r"^python \S+ (\w+) ", text, re.MULTILINE) == ["convert"]
+    assert not re.search(r"\n\n`(check|cache)` ", text)
     assert re.search(r"^  (source|root) +\w.*\n(.*\n)*  out +output folder", text, re.MULTILINE)
     assert max(map(len, text.splitlines())) <= 110
