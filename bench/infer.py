@@ -154,7 +154,7 @@ def main() -> None:
     for name in args.commands or _COMMANDS:
         command = _COMMANDS[name]
         seconds = _measure(name, args.items or command.count, tuple(args.size))
-        rate = "this version has no such option"
+        rate = "the script exited early, perhaps because this version lacks an option"
         if seconds is not None:
             rate = f"{1 / seconds:.1f} {command.unit}/s, {1000 * seconds:.0f} ms each"
         print(f"{name}: {rate}", flush=True)

@@ -36,7 +36,7 @@ QUALITY = {  # of the included models, docs/results.md
     "small": "has an EPE of 1.4 to 2.7 px on three Middlebury pairs",
     "base": (
         "has an EPE of 0.9 to 1.3 px on three Middlebury pairs that were used for tuning (1.1 to "
-        "1.9 px with --no-refine), and about 1.8 px on four others"
+        "1.9 px with --no-refine), and 1.7 px on four others"
     ),
 }
 SETTINGS = {"iters": 32, "refine": False}  # for weights that do not say how they are to be run
