@@ -773,8 +773,8 @@ def _print_summary(model: nn.Module, recipe: Recipe, written: Recipe, world_size
     _print(f"recipe: {recipe}")
     wanted = written | written["model"]
     used = recipe["model"] | recipe
-    text = lambda value: repr(value).replace("(", "[").replace(")", "]")  # tuples equal lists
-    if names := [key for key in wanted if text(wanted[key]) != text(used.get(key))]:
+    as_lists = lambda it: repr(it).replace("(", "[").replace(")", "]").replace(",]", "]")
+    if names := [key for key in wanted if as_lists(wanted[key]) != as_lists(used.get(key))]:
         _print(f"note: this run changes or ignores these entries of plain.py: {', '.join(names)}")
     _print(f"objects per step: {recipe['batch_size'] * recipe['accumulation'] * world_size}")
     _print(f"parameters: {trainable / 1e6:.1f} M trained, {(total - trainable) / 1e6:.1f} M frozen")

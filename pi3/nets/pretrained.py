@@ -181,6 +181,6 @@ def load_weights(
             faults.append(f"{name} is {'missing' if name in own else 'unexpected'}")
     if faults:
         found = f"mismatches: {len(faults)}, first: {faults[0]}"
-        remedy = f"if you edited it, undo that or list new layers in `optional`; else {_REMEDY}"
+        remedy = f"{_REMEDY}. If you added layers to the model, list them in `optional`"
         raise ValueError(f"{origin}: the weights do not match this model ({found}): {remedy}")
     module.load_state_dict(weights, strict=False)

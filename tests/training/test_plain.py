@@ -1269,8 +1269,8 @@ def resumed_after_edit(system, data, folder, before: dict, after: dict) -> list[
 
 
 def test_added_entries_of_any_type_are_named_only_if_edited(system, data, out, tmp_path):
-    same = {"ragged": [(100, (96, 128))], "tensors": {"a": torch.ones(2)}, "pair": (1, 2)}
-    before = same | {"pair": [1, 2], "by_size": {(8, 8): torch.ones(2)}}
+    same = {"ragged": [(100, (96, 128))], "tensors": {"a": torch.ones(2)}, "one": (1,)}
+    before = same | {"one": [1], "by_size": {(8, 8): torch.ones(2)}}
     after = same | {"by_size": {(8, 8): torch.zeros(2)}}
     names = resumed_after_edit(system, data, shutil.copytree(out, tmp_path / "out"), before, after)
     assert after.keys() & names == {"by_size"}
