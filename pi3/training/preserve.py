@@ -43,7 +43,7 @@ def protect_outputs(state: TrainState, cfg: Config, run: Run) -> Sequence[str]:
     Call this after the run has started.
     Returns name patterns of the heads that are allowed to get no gradient, for `UnusedHeads`.
     """
-    if state.teacher is not None and "metric_scale" not in (cfg.preserve or ()):
+    if "metric_scale" not in (cfg.preserve or ()) and state.teacher is not None:
         run.log.text("WARNING: state.teacher is reserved: keep your teacher in a local variable")
     if run.is_new:
         write_teacher(state, run.checkpoints)
