@@ -61,7 +61,7 @@ from .formats.views import read_views, spread
 from .inference.checks import check_matches
 from .inference.network import add_network_options, add_switch, choose_scale, choose_settings
 from .inference.network import load_with_range, predictor
-from .inference.pseudo_labels import write_labels
+from .inference.pseudo_labels import with_negatives, write_labels
 from .inference.results import Scene, check_outputs, write_pair
 from .model import FoundationStereo
 from .nets.inputs import same_view_fault
@@ -312,7 +312,7 @@ def _predict(
             fault += f", and the search range is {reach:.0f} px"
             remedy = "export the file for a smaller --size, and pass the matching --scale"
             work.lines.append(f"{work.pair.name}: WARNING: {fault}: {remedy}")
-        run = predictor(model, args.iters, dtype, coarse_to_fine, scale)
+        run = predictor(model, args.iters, dtype, coarse_to_fine, scale, signed=True)
         work.disparity = run(left, right)
         if args.labels:
             work.mirrored = run(right[:, ::-1].copy(), left[:, ::-1].copy())
@@ -326,7 +326,11 @@ def _write(args: argparse.Namespace, work: _Work) -> _Work:
     name = work.pair.name
 
     def refined(disparity: np.ndarray, left: np.ndarray, right: np.ndarray) -> np.ndarray:
+        disparity = disparity.clip(0)
         return baselines.refine(left, right, disparity) if args.refine else disparity
+
+    def teacher(left: np.ndarray, right: np.ndarray) -> np.ndarray:
+        return with_negatives(refined(work.mirrored, left, right), work.mirrored)
 
     if work.faults:
         return work
@@ -335,8 +339,8 @@ def _write(args: argparse.Namespace, work: _Work) -> _Work:
         folders = folders or [args.labels, args.out]  # for `write_results`
         disparity = refined(work.disparity, *work.views)
         if args.labels:
-            teacher = partial(refined, work.mirrored)
-            work.lines.append(write_labels(folders[0], name, work.views, disparity, teacher))
+            labels = with_negatives(disparity, work.disparity)
+            work.lines.append(write_labels(folders[0], name, work.views, labels, teacher))
         disparity = disparity - work.pair.x_offset
         say = work.lines.append
         work.scene = write_pair(args, name, work.views[0], disparity, work.camera, say, folders[-1])

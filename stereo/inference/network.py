@@ -164,6 +164,7 @@ def predictor(
     coarse_to_fine: bool = False,
     scale: float | None = 1.0,
     refined: bool | None = False,
+    signed: bool = False,
 ) -> Method:
     """Returns a function that maps left and right (H, W, 3) uint8 to disparity (H, W) float32.
 
@@ -172,6 +173,7 @@ def predictor(
 
     scale: None chooses a scale for each pair.
     iters, refined: None uses the value stored in the checkpoint.
+    signed: keep negative disparities, instead of raising them to 0.
     """
     found: dict = {"iters": iters, "refine": refined}
     if iters is None or refined is None:
@@ -194,7 +196,11 @@ def predictor(
         if further and (inputs := further_inputs(model, further)):
             more["inputs"] = to_device(stack([inputs]), model.device)
         disparity = match(model, left, right, steps, coarse_to_fine, suiting, dtype, **more)
-        disparity = np.where(np.isfinite(disparity), disparity.clip(0), np.nan)
+        disparity = np.where(np.isfinite(disparity), disparity, np.nan)
+        if not signed:
+            disparity = disparity.clip(0)
+        if refined and np.isnan(disparity).any():  # the matcher must not hide a failed network
+            return np.full_like(disparity, np.nan)
         return baselines.refine(left, right, disparity) if refined else disparity
 
     return run

@@ -18,6 +18,14 @@ def consistent(disparity: np.ndarray, of_right: np.ndarray) -> np.ndarray:
     return (columns >= 0) & (disparity >= 0) & (np.abs(disparity - back) <= TOLERANCE)
 
 
+def with_negatives(clipped: np.ndarray, predicted: np.ndarray) -> np.ndarray:
+    """Puts clearly negative predictions back, as of converging cameras, so that they are dropped.
+
+    Clipped to 0 in both views, they would pass the left-right check as sky.
+    """
+    return np.where(predicted < -TOLERANCE, predicted, clipped)
+
+
 def write_labels(
     folder: Path,
     name: str,
