@@ -227,7 +227,7 @@ def _open_run_data(cfg, run: Run) -> RunData:
     for source in dataset.sources if check_data else []:
         run.log.text(source.check())
     published = old_runs.keeps_published_views(run)
-    held_out = open_held_out(cfg, check_data, published, not old_runs.scores_depth_edges(run))
+    held_out = open_held_out(cfg, check_data, published, without_edges=not published)
     sets = with_held_out(training_data(dataset, cfg), held_out)
     sets.describe(run.log)
     sets.track_training(run)

@@ -10,7 +10,7 @@ from typing import Any
 from .. import config, dist
 from ..weights import matches
 
-FORMAT = 10  # checkpoint format version; common/checkpoint.py lists what earlier versions lack
+FORMAT = 11  # checkpoint format version; common/checkpoint.py lists what earlier versions lack
 # Options of all five trainers that do not change the trained weights
 FREE = ("val", "validate_every", "patience", "vis_every", "keep_last", "keep_every", "max_bad_*")
 FREE += ("timeout", "remote_cache*", "data.check", "compile", "checkpointing", *config.NO_SETTINGS)

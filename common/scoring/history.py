@@ -22,6 +22,7 @@ from pathlib import Path
 import numpy as np
 
 from ..config import flatten
+from ..resume.record import FORMAT
 
 NOTICEABLE = 0.01  # smallest relative change of a score that counts as a change
 FEW = 10  # scores on fewer samples than this are mostly noise
@@ -39,6 +40,7 @@ class Measure:
     unit: str = ""
     factor: float = 1.0  # multiplies the raw score to convert it to `unit`
     higher_is_better: bool = False
+    since: int = field(default=0, compare=False)  # the checkpoint format that last redefined it
 
     @property
     def heading(self) -> str:
@@ -144,6 +146,7 @@ class Progress:
     initial: dict = field(default_factory=dict)  # the settings of the initial weights
     compared: dict = field(default_factory=dict)  # a `Comparison`: the final evaluation
     labels: str = ""  # a digest of the validation files
+    format: int = FORMAT  # of the version that computed the scores, or last reproduced them
 
     # ------------------------------------------------------------------------------ the file
 
@@ -152,6 +155,7 @@ class Progress:
         value |= {"count": self.count, "baseline": self.baseline, "val": self.options}
         value |= {"run": self.run, "scored_on": self.scored_on, "gone": self.gone}
         value |= {"waited": self.waited, "ended": self.ended, "labels": self.labels}
+        value["format"] = self.format
         if self.initial:
             value["initial"] = self.initial
         if self.compared or self.initial.get("refine"):
@@ -188,6 +192,7 @@ class Progress:
         self.count |= stored.get("count", {})
         self.scored_on = stored.get("scored_on", "")
         self.labels = stored.get("labels", "")
+        self.format = stored.get("format", 10) if self.scores else FORMAT
         self.gone = stored.get("gone", [])
         self.initial = stored.get("initial", {})
         self.compared = stored.get("compared", {})
@@ -208,7 +213,7 @@ class Progress:
             self.last_scored = max(self.steps, default=-1)
 
     def clear(self) -> None:
-        """Drops all scores. Used when the validation samples have changed."""
+        """Drops all scores. Used when the validation samples or metrics have changed."""
         self.scores = {}
         self.first = {}
         self.baseline = {}
@@ -244,18 +249,25 @@ class Progress:
             self.waited = 0 if is_best else self.waited + 1
         return self.best == step
 
+    @property
+    def redefined(self) -> list[Measure]:
+        """The metrics whose definition may have changed since the stored scores were computed."""
+        return [measure for measure in self.measures if measure.since > self.format]
+
     def repeats(self, step: float, results: dict[str, Result]) -> bool:
         """Returns whether `results` reproduce the stored scores of `step`, up to GPU rounding.
 
         If the validation files have a digest, which reveals changed labels, compares only the first
-        metric: the others are noisier. Without one (a user's class, a packed set), compares all.
+        metric and the `redefined` ones: the others are noisier. Without one (a user's class, a
+        packed set), compares all.
         """
         first = self.measures[0]
-        for name, measure in product(SETS, [first] if self.labels else self.measures):
+        strict = [first, *self.redefined]
+        for name, measure in product(SETS, strict if self.labels else self.measures):
             then = self.score(step, name, measure)
             now = results[name].means.get(measure.name, math.nan) if name in results else math.nan
             is_new = math.isnan(then) and measure != first  # an older version lacked this metric
-            tolerance = 1e-3 if measure == first else NOTICEABLE
+            tolerance = 1e-3 if measure in strict else NOTICEABLE
             if not is_new and not np.isclose(then, now, rtol=tolerance, atol=0, equal_nan=True):
                 return False
         return True

@@ -53,6 +53,9 @@ def keeps_published_views(run: Run) -> bool:
     return run.first_format < 7
 
 
+# ------------------------------------------------------------------------------ released names
+
+
 def scores_depth_edges(run: Run) -> bool:
-    """Whether the run began before 0.16, and so includes pixels at depth edges in validation."""
+    """Whether the run began before 0.16. Copies of that version's train.py call this."""
     return run.first_format < 10

@@ -53,16 +53,8 @@ def of_run(
             "mask_prob": reader.mask_prob,
         }
         table |= {} if published else {"published": False}
-        # A resumed run from before checkpoint format 10 keeps validating on depth edges too
-        if not (saved and saved.resumes and saved.record.first_format < 10):
-            table["without_edges"] = True
         found.setdefault("table", []).append(table)
     return found
-
-
-def leaves_out_edges(stored: dict[str, Any]) -> bool:
-    """Returns whether validation ignores labels at depth edges, as in runs started since 0.16."""
-    return any("without_edges" in table for table in stored.get("table", []))
 
 
 def of_model(model: object) -> dict[str, Any]:
@@ -143,3 +135,8 @@ def refines(stored: dict[str, Any], args: Namespace, views: int) -> bool:
 from common.runtime.patches import import_on_demand
 
 import_on_demand(globals(), Mixture="..dataset", Reader="..readers")
+
+
+def leaves_out_edges(stored: dict[str, Any]) -> bool:
+    """Returns whether version 0.16 validated these weights without the labels at depth edges."""
+    return any("without_edges" in table for table in stored.get("table", []))

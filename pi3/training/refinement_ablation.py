@@ -22,9 +22,9 @@ from common.scoring.refinement_ablation import Refinement
 from common.state import TrainState
 
 from ..dataset import Mixture
-from ..eval import predict_scene, read_views, sample_scores, summary
+from ..eval import predict_scene, read_views, summary, validation_scores
 from ..inference.refine import refine
-from ..inference.settings import leaves_out_edges, validation_size
+from ..inference.settings import validation_size
 from ..readers import Reader
 from ..weights import stored_arguments
 
@@ -65,7 +65,6 @@ def _score(
     model: Any = state.model
     pixels = _pixels(state, settings)
     published = all(table.get("published", True) for table in state.inference.get("table", []))
-    measures = published, leaves_out_edges(state.inference)
     samples, set_of, faults = {}, {}, []
     for number in range(count):
         set_name, reader = list(readers.items())[number % len(readers)]
@@ -86,9 +85,9 @@ def _score(
         with model.register_forward_pre_hook(_check_inputs, prepend=True, with_kwargs=True):
             out = predict_scene(model, truth["images"], state.dtype)
         images = (reader.read(item, frame).image for frame in frames)
-        alone[name] = sample_scores(out, truth, *measures)
+        alone[name] = validation_scores(out, truth, published)
         if settings.get("refine"):
-            refined[name] = sample_scores(refine(images, out, warn=None), truth, *measures)
+            refined[name] = validation_scores(refine(images, out, warn=None), truth, published)
     ways = [alone, refined] if settings.get("refine") else [alone]
     return [_result(rows, set_of) for rows in ways]
 
@@ -128,3 +127,9 @@ def _frames(reader: Reader, item: int, rng: np.random.Generator) -> list[int]:
     if len(frames) < 2:
         raise ValueError(f"{reader.name(item)}: fewer than 2 usable frames")
     return frames
+
+
+# ------------------------------------------------------------------------------ released names
+
+from ..eval import sample_scores  # noqa: F401
+from ..inference.settings import leaves_out_edges  # noqa: F401

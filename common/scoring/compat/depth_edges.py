@@ -1,4 +1,4 @@
-"""Selects the depth labels that can be compared with a prediction at another resolution."""
+"""The mask of the depth scores of 0.16, for programs that call it. Today every label counts."""
 
 import cv2
 import numpy as np
