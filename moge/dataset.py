@@ -35,6 +35,7 @@ from common.sets.user_set import UserSet, is_class
 from .augment import AUGMENTATIONS, INTERPOLATIONS, aspect_of, is_same_aspect, training_sample
 from .formats.agreement import check_set
 from .formats.instances import Instances, open_instances
+from .nets.surfaces import is_rough
 from .readers import read_index, read_instance, read_meta, unit_of
 
 DEFAULTS = Path(__file__).parent / "configs" / "default.yaml"
@@ -142,6 +143,8 @@ class MoGeDataset(EpochDataset):
     """
 
     replayed: Sequence[Source] = ()  # only for copies of the train.py of 0.10
+    marks_rough = False  # samples have "is_rough": see `data.rough_normals`
+    skips_rough_normals = True  # the normals of marked samples are unknown
 
     def __init__(self, section: dict | str | Path, seed: int = 0, normals: bool = True, **options):
         if isinstance(section, str | Path):
@@ -157,6 +160,7 @@ class MoGeDataset(EpochDataset):
         self.kept: dict[tuple, dict] = {}  # by key and attempt
         self.seed = seed
         self.normals = normals
+        self.marks_rough = not section.get("rough_normals", True)
 
     def __len__(self) -> int:
         return sum(len(source.names) for source in self.sources)
@@ -231,6 +235,7 @@ class MoGeDataset(EpochDataset):
         normal                            (H, W, 3), NaN where unknown
         intrinsics                        (3, 3), normalised
         is_metric                         whether the depth is in metres
+        is_rough                          unless `rough_normals`: the depth shows no surfaces
         label_type                        the row in the table of losses
         """
         if not self.samples:
@@ -272,11 +277,18 @@ class MoGeDataset(EpochDataset):
         is_cut = not is_same_aspect(aspect_of(instance["intrinsics"]), size[0] / size[1])
         if source.whole_frame and is_cut:
             options["center_augmentation"] = 1.0
+        rough = self.marks_rough and is_rough(instance["depth"], instance["intrinsics"])
+        if rough and self.skips_rough_normals:
+            options["normals"] = False
         sample = training_sample(instance, *size, rng, **options)
         if not sample.pop("shows_depth"):
             return None
-        if self.normals:
+        if options["normals"]:
             sample["normal"] = torch.from_numpy(sample["normal"]).half().numpy()
+        elif self.normals:
+            sample["normal"] = np.full(sample["image"].shape, np.nan, np.float16)
+        if self.marks_rough:
+            sample["is_rough"] = rough
         if "path" in instance:
             sample["path"] = instance["path"]
         return sample | {"label_type": source.label_type, "name": f"{source.name}/{name}"}
@@ -319,9 +331,17 @@ def open_data(cfg) -> MoGeDataset:
 
 def open_replay(dataset: MoGeDataset, cfg, path: Path) -> MoGeDataset:
     """The images that `data.replay` mixes into a data set."""
-    label = "synthetic" if "synthetic" in cfg.loss else cfg.data.datasets[0].label_type
+    is_generated = cfg.data.replay_from == "generated"
+    kind = "synthetic" if is_generated else cfg.data.get("replay_label_type", "synthetic")
+    if kind not in ("synthetic", "sfm", *cfg.loss):
+        raise ValueError(f"data.replay_label_type is {kind}: use one of {', '.join(cfg.loss)}")
+    label = kind if kind in cfg.loss else cfg.data.datasets[0].label_type
     entry = {"name": "replay", "path": str(path), "label_type": label}
-    return MoGeDataset(cfg.data | {"datasets": [entry]}, cfg.seed, dataset.normals)
+    if kind != "synthetic":
+        entry["finite_depth_mask"] = "only_known"
+    replayed = MoGeDataset(cfg.data | {"datasets": [entry]}, cfg.seed, dataset.normals)
+    replayed.marks_rough = getattr(dataset, "marks_rough", False)  # batches need the same keys
+    return replayed
 
 
 def training_data(dataset: MoGeDataset, cfg) -> RunData:

@@ -350,10 +350,17 @@ def angle_loss(error: Tensor, lowest: float) -> Tensor:
 @region
 def normal_loss(out: dict, truth: dict) -> dict[str, Tensor]:
     """Angles between predicted and true normals, of the four triangles in each 2 x 2 pixels."""
-    valid = torch.stack(corners(truth["valid"]))  # (4, B, H - 1, W - 1)
+    valid = torch.stack(corners(_on_surfaces(truth)))  # (4, B, H - 1, W - 1)
     counts = valid.roll(1, 0) & valid & valid.roll(-1, 0)
     error = angle(corner_normals(out["points"]), corner_normals(truth["points"]))
     return {"loss": (angle_loss(error, 1) * counts).mean((0, 2, 3)) / max(truth["valid"].shape[1:])}
+
+
+def _on_surfaces(truth: dict) -> Tensor:
+    """The valid pixels (B, H, W), except in images that the batch marks as "is_rough" (B,)."""
+    if "is_rough" in truth:
+        return truth["valid"] & ~truth["is_rough"][:, None, None]
+    return truth["valid"]
 
 
 def corner_normals(points: Tensor) -> Tensor:
@@ -372,7 +379,7 @@ def corners(x: Tensor) -> list[Tensor]:
 @region
 def edge_loss(out: dict, truth: dict) -> dict[str, Tensor]:
     """Angles between the predicted and the true way from each point to the next, right and down."""
-    valid = truth["valid"]
+    valid = _on_surfaces(truth)
     right = valid[..., 1:] & valid[..., :-1]
     down = valid[:, 1:] & valid[:, :-1]
     total = 0.0

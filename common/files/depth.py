@@ -6,6 +6,7 @@ import re
 from contextlib import suppress
 from pathlib import Path
 
+import cv2
 import numpy as np
 
 from . import storage
@@ -123,6 +124,25 @@ def fit_depth(depth: np.ndarray, shape: tuple[int, ...]) -> np.ndarray:
     sides = zip(shape, depth.shape, strict=False)
     rows, columns = ((2 * np.arange(new) + 1) * old // (2 * new) for new, old in sides)
     return depth[rows[:, None], columns]
+
+
+def resample_depth(depth: np.ndarray, shape: tuple[int, ...]) -> np.ndarray:
+    """Resizes float depth, 0 where unknown, to `shape` (H, W, ...) without adding steps.
+
+    Surfaces are interpolated in inverse depth. Edges and the borders of holes stay sharp.
+    """
+    if depth.shape == shape[:2]:
+        return depth
+    inverse = 1 / np.where(depth > 0, depth, np.nan)
+    is_smooth = np.abs(cv2.Laplacian(inverse, -1)) < 0.02 * inverse
+    smooth = 1 / cv2.resize(np.where(is_smooth, inverse, np.nan), shape[1::-1])
+    return np.where(np.isfinite(smooth), smooth, fit_depth(depth, shape))
+
+
+def is_sparse(known: np.ndarray) -> bool:
+    """Whether the labels in a mask (H, W) are points or lines, as of lidar, and not surfaces."""
+    has_neighbours = known[1:, 1:] & known[1:, :-1] & known[:-1, 1:]
+    return bool(np.count_nonzero(has_neighbours) < 0.4 * np.count_nonzero(known))  # KITTI: 0.3
 
 
 def check_scale(scale: float) -> None:

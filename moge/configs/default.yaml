@@ -29,10 +29,13 @@ data:
   image_augmentation: [jittering, jpeg_loss, blurring]  # * also available: dof (depth of field), shot_noise
   interpolation: lanczos             # image resampling: lanczos (as in the official code) | cubic (20 % less loading time;
                                      # changes images by 0.2 to 0.8 grey levels on average)
+  rough_normals: true                # false: stepped, noisy or sparse depth trains neither normals nor the surface losses; this is judged for each
+                                     # image, and fine-tuning distils its normals instead
   samples: null                      # draw this many samples once, keep them in memory and reuse them; null: always draw new ones
   check: true                        # before training, check on a few images that the depth is plausible
   replay: 0.0                        # fraction of samples drawn from replay data, to reduce forgetting
   replay_from: generated             # replay data: generated (synthetic scenes) | a data set path
+  replay_label_type: synthetic       # label_type of such a data set; unless it is synthetic, pixels without depth do not train the mask
 
 val:
   datasets: []                       # list of {path, name, split, width, height, depth_unit}, see moge/eval.py; []: no validation. An
@@ -115,8 +118,8 @@ init: null                           # initial weights: small | base | official 
 init_section: auto                   # section of own.yaml to apply: small | base | none | auto (the model that `init` was derived from)
 init_allow: []                       # layers that may be missing, unexpected or of a different shape in `init`: names such as my_head, or patterns
 preserve: null                       # outputs to keep as in `init`, any of mask, normal, metric_scale. They are not trained on your labels; normal and
-                                     # metric_scale are distilled from a frozen copy of the model (one extra forward pass). null: only on images that lack
-                                     # sky, dense depth or a metric unit, respectively; []: none
+                                     # metric_scale are distilled from a frozen copy of the model (one extra forward pass). Unlisted ones are distilled only
+                                     # on images that lack sky, smooth depth or a metric unit, respectively; []: nothing is distilled
 lora: null                           # LoRA rank, such as 8: train only LoRA adapters and freeze everything else; null: no LoRA
 lora_layers: ["*"]                   # name patterns of the linear layers that get LoRA adapters
 seed: 0                              # random seed for data, weight initialization and sampling in the losses

@@ -9,6 +9,8 @@ data:
   match_aspect: true                 # portrait and wide images keep their aspect ratio: each step uses the ratio of one of 16 sampled images, at the
                                      # recipe's number of pixels. To use the `image_sizes` of this file unchanged, set this to false
   whole_frame: true                  # frames of another shape are cropped at random places
+  rough_normals: false               # a sensor's depth steps would turn the normals towards the camera
+  replay_label_type: sfm             # a data set in data.replay_from counts as measured
 val:
   datasets:
     - {name: own, path: null, split: .val.txt}   # null: the training set's path

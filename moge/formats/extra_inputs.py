@@ -15,6 +15,7 @@ from common.files.disk import tell_once
 OWN_KEYS = frozenset(
     "image depth intrinsics normal points valid focal depth_mask depth_mask_fin depth_mask_inf"
     " is_metric shows_depth has_sharp_boundary negative_depth_passes label_type name path set"
+    " is_rough"
     " position bad".split()
 )
 

@@ -23,6 +23,7 @@ from common.files.depth import (
 from common.files.faults import noting
 from common.files.frames import in_order
 from common.files.outputs import Item, Outputs
+from common.files.photographs import has_aspect
 from common.files.png import TINIEST
 from common.files.storage import list_folders, read_json, tell_once
 from common.files.unfinished import Journal
@@ -198,6 +199,9 @@ def convert_folder(
         lens = camera_of(folder, name, intrinsics, half_pixel, image, camera)
         lens = lens._replace(size=camera_size or lens.size)
         photo, stored, K = read_frame(image, depth, lens)
+        if not has_aspect(photo, stored.shape[::-1]):
+            remedy = "the depth is stretched over the image; if it shows another area, register it"
+            tell_once(f"WARNING: {folder}: depth and images differ in aspect ratio: {remedy}")
         if not camera_size:
             check_centre(folder, K, photo.shape, lens.size is not None)
         pixels, stored, K = without_skew(photo, stored, K)

@@ -140,7 +140,8 @@ def _write_frame(
     if not stored.any():
         raise ValueError("no depth")
     depth = np.where(stored > 0, stored, np.nan).astype(np.float32)
-    depth[stored >= reader.sky_depth] = np.inf
+    if np.isfinite(reader.sky_depth):  # also 65504, which elsewhere means unknown
+        depth[np.asarray(frame.depth) >= reader.sky_depth] = np.inf
     if frame.sky is not None:
         depth[frame.sky] = np.inf
     K = normalised(frame.intrinsics, depth.shape)

@@ -3,6 +3,7 @@
 from pathlib import Path
 
 from common import config
+from common.options import presets
 
 from ..model import MoGe
 
@@ -39,8 +40,7 @@ def losses_for(model: MoGe, cfg: config.Config) -> config.Config:
     """Returns a run's loss terms for each label type.
 
     If a config file defines the losses, they are used unchanged. If not, the result is the default
-    losses of `model` with the command-line overrides applied. The overrides are found by comparing
-    `cfg.loss` with MoGe-1's defaults.
+    losses of `model` with the command-line overrides applied.
     Terms marked `optional` are removed from `cfg.loss` if `model` has no head for them.
     """
     for row in cfg.loss.values():
@@ -51,10 +51,29 @@ def losses_for(model: MoGe, cfg: config.Config) -> config.Config:
     keeps_terms = all(row.keys() <= cfg.loss.get(label, {}).keys() for label, row in first.items())
     if model.version == "v1" or not keeps_terms:
         return cfg.loss
+    resumed = presets.resumed_run(cfg, config.read)
+    keeps_whole_terms = resumed and resumed.first_format < 11  # an edit selected MoGe-1's term
     table = default_losses(model)
     for label, row in cfg.loss.items():
         own = table.setdefault(label, config.Config())
         for name, term in row.items():
-            if term != first.get(label, {}).get(name):
+            default = first.get(label, {}).get(name, {})
+            is_edit = name in own and "function" not in term.typed
+            if is_edit and _with_typed(default, term) == term and not keeps_whole_terms:
+                own[name] = config.Config(_with_typed(own[name], term))
+            elif term != default:
                 own[name] = config.Config(own.get(name, {}) | term)
     return table
+
+
+def _with_typed(default: dict, section: config.Config) -> dict:
+    """Returns `default` with the values of `section` that the command line has set."""
+    merged = dict(default)
+    for key, value in section.items():
+        if key in section.typed:
+            merged[key] = value
+        elif isinstance(value, config.Config) and (
+            inner := _with_typed(default.get(key, {}), value)
+        ):
+            merged[key] = inner
+    return merged

@@ -5,8 +5,9 @@ teacher, a frozen copy of the initial weights. There are two modes:
 - "Protected" (the default): the output is distilled only on images that lack labels for it. All
   available labels are used, and measured depth still fills holes in the mask.
 - "Preserved" (listed in the option `preserve`): the output ignores its labels on all images.
+  Outputs that are not listed stay protected.
 
-The teacher provides the mask for images without sky, the normals for images without dense depth,
+The teacher provides the mask for images without sky, the normals for images without smooth depth,
 and the metric scale for images without metric depth. On a CPU, it nearly doubles the step time of
 the `base` model. Sky is learnt slowly if it is rare. The distilled scale is the scene's width in
 metres, not its depth: if fine-tuning changes the predicted focal length, depth changes with it.
@@ -51,7 +52,7 @@ _HEAD_OF = {"mask": "mask_head", "normal": "normal_head", "metric_scale": "scale
 _TRUNK = ("backbone", "head", "encoder", "neck")  # shared layers: two of MoGe-1, two of MoGe-2
 _WHERE = {
     "mask": "images without sky labels (except where it wrongly masks out valid depth)",
-    "normal": "images without dense depth",
+    "normal": "images without dense, smooth depth",
     "metric_scale": "images with relative depth",
 }
 _Tensors = dict[str, Tensor]
@@ -66,6 +67,22 @@ def choose_outputs(model: MoGe, sets: RunData, cfg: Config, run: Run) -> None:
     """
     cfg.preserve = outputs_to_preserve(model, cfg, run.saved)
     run.protected(outputs_to_protect(model, sets, cfg, run.saved, run.log.text))
+    if not getattr(sets.train, "marks_rough", False):
+        return
+    if type(sets.train) is not MoGeDataset:  # its samples may lack the key that replay would have
+        sets.train.marks_rough = False
+    if has_output(model, "normal") and "normal" not in (
+        *_protected(cfg, run),
+        *(cfg.preserve or ()),
+    ):
+        sets.train.skips_rough_normals = False
+        run.log.text("normals are not distilled, so stepped or noisy depth trains them too")
+
+
+def _protected(cfg: Config, run: Run) -> list[str]:
+    if cfg.preserve == []:
+        return []
+    return [name for name in run.protected_outputs if name not in (cfg.preserve or ())]
 
 
 def protect_outputs(state: TrainState, cfg: Config, run: Run, step: int) -> list[str]:
@@ -76,7 +93,7 @@ def protect_outputs(state: TrainState, cfg: Config, run: Run, step: int) -> list
     """
     if state.teacher is not None:
         raise ValueError("state.teacher is reserved: keep your own teacher in a local variable")
-    state.protected = run.protected_outputs if cfg.preserve is None else []
+    state.protected = _protected(cfg, run)
     describe_preserved(cfg, state)
     state.teacher = open_teacher(cfg, state, run.checkpoints, step, run.resumed_folder)
     return preserved_heads(cfg, state.protected)
@@ -102,7 +119,7 @@ def protected(
         return total_loss
     lacking = data.to_device(left_to_teacher(micro_batch, cfg, state), image.device)
     teacher_out = None
-    if state.teacher and (lacking or not state.protected):
+    if state.teacher and (lacking or cfg.get("preserve") or not state.protected):
         with torch.autocast(image.device.type, state.dtype, enabled=state.dtype is not None):
             teacher_out = state.teacher(image, tokens, **inputs)
 
@@ -148,14 +165,15 @@ def outputs_to_protect(
     """Returns the outputs to distil on images that lack labels for them.
 
     These are the outputs that the initial weights provide. The list is empty for a resumed run, and
-    if `preserve` is set.
+    if `preserve` is [].
     """
-    if cfg.preserve is not None or not (saved or cfg.init) or (saved and saved.resumes):
+    if cfg.preserve == [] or not (saved or cfg.init) or (saved and saved.resumes):
         return []
     if type(sets.train) is not MoGeDataset:  # a subclass's samples may have different keys
         return []
     outputs = [name for name in _HEAD_OF if has_output(model, name)]
     loaded = [name for name in outputs if _is_loaded(model, name, cfg.init_allow)]
+    loaded = [name for name in loaded if name not in (cfg.preserve or ())]
     rows = [cfg.loss[it.source.label_type] for it in sets.trained]
     has_own_loss = any(term["function"] not in _PUBLISHED for row in rows for term in row.values())
     if not has_own_loss:
@@ -171,7 +189,10 @@ def outputs_to_protect(
 
 def describe_preserved(cfg: Config, state: TrainState) -> None:
     for name in cfg.preserve or ():
-        state.log.text(f"distilling {name} on all images, ignoring its labels (`preserve`)")
+        if _needs_teacher(cfg, state):
+            state.log.text(f"distilling {name} on all images, ignoring its labels (`preserve`)")
+        else:
+            state.log.text(f"not training {name}, ignoring its labels (`preserve`)")
     for name in state.protected:
         state.log.text(f"distilling {name} from `init` on {_WHERE[name]} (disable: preserve=[])")
         for label in sorted({it.label_type for it in cfg.data.datasets if it.get("weight", 1)}):
@@ -183,6 +204,8 @@ def _describe_untrained(output: str, label: str) -> str:
     fact = f"no loss for label type {label} trains {output}"
     if output == "normal" and label in ("lidar", "rough_real"):  # as in the published table
         return f"{fact}: it is distilled from the initial model on all of those images"
+    if output != "mask":
+        fact += ", so it is only distilled"
     remedy = f"add a {_LOSSES_OF[output][-1]} term to loss.{label}, or list it in `preserve`"
     return f"WARNING: {fact}: {remedy}"
 
@@ -196,6 +219,8 @@ def left_to_teacher(batch: dict[str, Any], cfg: Config, state: TrainState) -> di
     if not (state.protected and state.teacher):
         return {}
     lacking = lacking_labels(batch["depth"]) | {"metric_scale": ~batch["is_metric"]}
+    if "is_rough" in batch:
+        lacking["normal"] |= batch["is_rough"]
     trained = [{"mask", *_trained_by(cfg.loss[label])} for label in batch["label_type"]]
     found = {}
     for name in state.protected:
@@ -239,7 +264,11 @@ def _without_preserved(table: dict[str, Any], cfg: Config) -> dict[str, dict[str
 
 def preserved_heads(cfg: Config, protected: Sequence[str] = ()) -> list[str]:
     """Returns patterns for `UnusedHeads`: the heads that are allowed to get no gradient."""
-    return [f"{_HEAD_OF[name]}.*" for name in cfg.preserve or protected]
+    return [f"{_HEAD_OF[name]}.*" for name in (*(cfg.preserve or ()), *protected)]
+
+
+def _needs_teacher(cfg: Config, state: TrainState) -> bool:
+    return bool(state.protected or set(cfg.preserve or ()) - {"mask"})
 
 
 def open_teacher(
@@ -249,7 +278,7 @@ def open_teacher(
 
     The weights are stored in start.pt. resumed: the checkpoint folder that the run resumes from.
     """
-    if not (state.protected or set(cfg.preserve or ()) - {"mask"}):
+    if not _needs_teacher(cfg, state):
         return None
     frozen = {id(value): value for value in state.model.parameters() if not value.requires_grad}
     teacher: Any = copy.deepcopy(state.model, frozen).eval().requires_grad_(False)
@@ -301,7 +330,8 @@ def choose_preserved(
     """
     cfg.preserve = outputs_to_preserve(model, cfg, saved)
     sets = training_data(dataset, cfg)
-    if outputs := outputs_to_protect(model, sets, cfg, saved, say):
+    dataset.marks_rough = False
+    if cfg.preserve is None and (outputs := outputs_to_protect(model, sets, cfg, saved, say)):
         cfg.preserve = _unjudged(outputs, sets, cfg) or None
         for name in cfg.preserve or ():
             say(f"distilling {name} from `init`: the data {_LACKING[name]} (disable: preserve=[])")
