@@ -7,6 +7,7 @@ import runpy
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
+from copy import copy
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from importlib.util import spec_from_file_location
@@ -40,19 +41,20 @@ from common.training import replay
 
 from .augment import Size, crop_image, crop_map, draw_zoom, photometric, plan_crop, plan_crop_at
 from .augment import shown_share
-from .formats import sampling
+from .formats import motion, sampling
 from .formats.samples import BATCH_KEYS, VALIDATION_SIZE
 from .formats.user_class import LabelledFrame, LostPose, check_same_keys
 from .model import PATCH
 from .nets.geometry import inference_size, unproject
 from .nets.segformer import SegFormer
+from .nets.views import is_rough
 from .readers import Reader, find_reader, lengths_of, open_reader
 from .training.pi3x_conditions import given
 from .weights import missing_weights
 
 REFERENCE = 32  # samples of the reference set
 STEP_STRIDE = 1 << 20  # positions between the first samples of two steps: more than any has
-_TRIES = 10  # samples in a row with a view without depth, after which that is an error
+_TRIES = 10  # samples in a row with a view without depth, after which such views are kept
 _PROBES = 16  # sequences whose image size `match_aspect` reads
 _REDRAWS = 4  # of a sequence, to find one with the aspect ratio of the step
 _WHOLE = 0.97  # a view that can show this share of its frame stays centred on the principal point
@@ -61,15 +63,28 @@ _WHOLE = 0.97  # a view that can show this share of its frame stays centred on t
 class _NoDepth(ValueError):
     """A view shows no depth, as happens in sound data: CO3D has empty depth maps."""
 
+    view: dict[str, np.ndarray]  # it can still train its camera
 
-def _with_depth(draw: Callable[[int], dict]) -> dict:
-    """The first of the samples draw(0), draw(1), ... that has depth in every view."""
-    for skipped in range(_TRIES - 1):
+
+def _even_empty(view: Callable[[int], dict], faults: list[_NoDepth], number: int) -> dict:
+    """view(number), even if that has no depth: the error is then added to `faults`."""
+    try:
+        return view(number)
+    except _NoDepth as fault:
+        faults.append(fault)
+        return fault.view
+
+
+def _with_depth(samples: "Mixture", draw: Callable[["Mixture", int], dict]) -> dict:
+    """The first of draw(samples, 0), draw(samples, 1), ... that has enough views with depth."""
+    for skipped in range(_TRIES):
         try:
-            return draw(skipped)
+            return draw(samples, skipped)
         except _NoDepth:
             tell_once("some views have no valid depth: their samples are replaced")
-    return draw(_TRIES - 1)
+    lenient = copy(samples)  # of many views, one always falls into a gap
+    lenient.empty_views = True
+    return draw(lenient, 0)
 
 
 @dataclass
@@ -87,6 +102,10 @@ class Mixture(EpochDataset):
     names: list[str] | None = None  # of the data sets, for the log; None: those of their folders
     whole_frame: bool = False  # see configs/default.yaml
     shapes: Sequence[Size] = ()  # of some frames: `read` gives each step the aspect ratio of one
+    overlap: bool = False  # for this and the next three, see configs/default.yaml
+    still_cameras: bool = False
+    empty_views: bool = False
+    rough_normals: bool = True
 
     def __post_init__(self) -> None:
         if isinstance(self.readers, str | Path):
@@ -110,7 +129,9 @@ class Mixture(EpochDataset):
         """Random views of a sequence as the networks and losses take them: see `unpack`."""
         reader, item = self.epoch_samples[self.checked(index)]
         rng = self.rng(index)
-        sample = _with_depth(lambda _: self.sample(reader, item, self.views, self.size, rng))
+        sample = _with_depth(
+            self, lambda it, _: it.sample(reader, item, self.views, self.size, rng)
+        )
         batch = data.stack([sample])
         batch = unpack(batch) | given(batch)
         batch.setdefault("sky", torch.zeros_like(batch["mask"]))
@@ -127,7 +148,7 @@ class Mixture(EpochDataset):
         poses                     (N, 4, 4), camera to world
         has_normals, has_depth    which losses apply
         """
-        return _with_depth(lambda skipped: self._draw(key, attempt + skipped))
+        return _with_depth(self, lambda it, skipped: it._draw(key, attempt + skipped))
 
     def _draw(self, key: tuple[int, int, int, int], attempt: int) -> dict:
         position, views, width, height = key
@@ -161,14 +182,26 @@ class Mixture(EpochDataset):
         rng.shuffle(frames)
         masked = reader.mask_prob > 0 and rng.random() < reader.mask_prob
         view = lambda number: self.view(reader, item, number, size, masked, rng)
+        empty = []
+        if self.empty_views:
+            view = partial(_even_empty, view, empty)
+        if self.overlap and reader.is_own and reader.has_depth(item):
+            frames, view = motion.overlapping_frames(reader, item, frames, usable, view)
         frames, parts = _posed_views(reader, view, frames, usable, rng)
+        if empty and 2 * sum(part["depth"].any() for part in parts) <= len(parts):
+            raise empty[0]
         if user_set_of(reader):
             check_same_keys(reader.sequences[item], parts)
         sample = {name: _joined([part[name] for part in parts]) for name in parts[0]}
+        may_jitter = self.still_cameras and reader.is_own and not reader.has_depth(item)
+        if may_jitter and motion.stands_still(reader, item, frames, sample["poses"]):
+            sample["poses"][:, :3, 3] = sample["poses"][0, :3, 3]
         sample["poses"] = to_float32(sample["poses"])
-        sparse = (sample["depth"] > 0).mean() < 0.1  # points, such as COLMAP's, make no surface
+        rough = (sample["depth"] > 0).mean() < 0.1  # points, such as COLMAP's, make no surface
+        if not (rough or self.rough_normals):
+            rough = is_rough(sample["depth"], sample["intrinsics"][0, 0, 0])
         return sample | {
-            "has_normals": np.bool_(reader.with_normals(item) and not sparse),
+            "has_normals": np.bool_(reader.with_normals(item) and not rough),
             "has_depth": np.bool_(reader.has_depth(item)),
             "in_metres": np.bool_(reader.in_metres(item)),
             "sequence": reader.name(item),
@@ -196,12 +229,14 @@ class Mixture(EpochDataset):
         depth = reader.depth(crop_map(frame.depth, crop))
         if masked:
             depth = depth * crop_map(frame.foreground, crop)
-        if not depth.any() and reader.has_depth(item):
-            raise _NoDepth(f"{reader.sequences[item]}, frame {number}: no depth in the view")
         view = {"images": image, "depth": depth, "intrinsics": crop.intrinsics, "poses": frame.pose}
         if isinstance(frame, LabelledFrame):
             view |= {name: crop_map(values, crop) for name, values in frame.maps.items()}
             view |= frame.others
+        if not depth.any() and reader.has_depth(item):
+            fault = _NoDepth(f"{reader.sequences[item]}, frame {number}: no depth in the view")
+            fault.view = view
+            raise fault
         return view
 
 
@@ -376,6 +411,8 @@ def open_data(cfg) -> tuple[Mixture, dict[str, Mixture]]:
     options = (cfg.data.augment, cfg.data.aug_focal, cfg.data.aug_crop)
     names = [name for name in wanted if cfg.data.weights[name]]
     dataset = Mixture(readers, weights, cfg.seed, *options, names=names)
+    for key in ("overlap", "still_cameras", "empty_views", "rough_normals"):  # not for validation
+        setattr(dataset, key, cfg.data.get(key, getattr(Mixture, key)))
     for samples in (dataset, *held_out.values()):
         samples.whole_frame = cfg.data.get("whole_frame", False)
     sizes = "data.resolution", "data.aspect_ratio_range"
@@ -434,11 +471,20 @@ def prepare(batch: dict, cfg, segformer: SegFormer | None = None) -> dict[str, T
     return batch
 
 
+def replay_reader(root: str | Path) -> Reader:
+    """The reader of `data.replay_from`: own sequences, or else a public data set's layout."""
+    with suppress(FileNotFoundError):
+        reader = open_reader("folder", root)
+        if len(reader) and _shape_of(reader, 0):
+            return reader
+    return find_reader(root)
+
+
 def training_data(dataset: Mixture, cfg) -> RunData:
     """The record of a run's data, with the sequences to train on and to replay."""
 
     def open_other(folder: Path, generated: bool) -> Mixture:
-        reader = find_reader(folder) if generated else open_reader("folder", folder)
+        reader = find_reader(folder) if generated else replay_reader(folder)
         return replace(dataset, readers=[reader], weights=[1.0], names=None, whole_frame=False)
 
     scenes = "pi3", f"--scenes 32 --val_scenes 0 {_scene_options(cfg)}", open_other

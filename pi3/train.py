@@ -41,7 +41,7 @@ from common.zoo.origins import Parts, start_lora
 
 from .command_line import SHARED, idle_options
 from .dataset import describe_short_sequences, open_data, plan, prepare, training_data
-from .dataset import with_held_out
+from .dataset import replay_reader, with_held_out
 from .draw import COLUMNS, ERROR_LIMIT, ROW_HEIGHT, draw_batch, points_of
 from .eval import changing_first, table_measures, validate
 from .formats import agreement
@@ -284,12 +284,23 @@ def _open_run_data(cfg, run: Run) -> RunData:
     if cfg.data.check and run.is_new:
         for line in agreement.check(dataset.readers):
             run.log.text(line)
+        _check_replay(cfg, run)
     describe_short_sequences(dataset, cfg, run.log)
     sets = with_held_out(training_data(dataset, cfg), held_out)
     sets.describe(run.log)
     sets.track_training(run)
     sets.prepare_classes(run.class_mode(), run.log)
     return sets
+
+
+def _check_replay(cfg, run: Run) -> None:
+    if cfg.data.replay and cfg.data.replay_from != "generated":
+        lines = agreement.check([replay_reader(cfg.data.replay_from)], way_out="")
+        for line in lines:
+            run.log.text(line)
+        if any(line.startswith("WARNING") for line in lines):
+            remedy = "correct its units and axes with tools/data.py convert"
+            run.log.text(f"data.replay_from does not use the options of data.folder: {remedy}")
 
 
 def _build_model(sets: RunData, cfg, run: Run) -> Pi3:
@@ -305,7 +316,7 @@ def _build_model(sets: RunData, cfg, run: Run) -> Pi3:
     elif cfg.encoder_weights and not cfg.load_vggt:
         adopt_encoder(cfg, run.saved, run.log.text)
     model = build_model(cfg)
-    cfg.preserve = preserve.outputs_to_preserve(model, sets, cfg, run.saved, run.log.text)
+    preserve.choose_outputs(model, sets, cfg, run)
     return model
 
 

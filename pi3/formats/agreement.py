@@ -257,7 +257,16 @@ def other_unit(
     if is_float_class and 0.1 < np.median(depth[depth > 0]) * factor < 50 < 1 / factor:
         remedy = f"divide it by {1 / factor:.4g} in your data set class (float depth is in metres)"
         return Reading(f"depth is {off} relative to the poses: {remedy}")
-    return Reading(f"depth is {off} relative to the poses", options={key: units})
+    # The data cannot tell which of the two is in metres
+    if key == "depth_scale":
+        poses = getattr(reader, "pose_scale", 1.0) * factor
+        other = f"if the depth is right, use pose_scale={poses:.4g}"
+    elif stored.dtype.kind in "iu":
+        other = f"if the poses are right, use depth_scale={reader.depth_scale / factor:g}"
+    else:
+        other = "if the poses are right, store the depth in metres"
+    fault = f"depth is {off} relative to the poses (Pi3X needs true metres: {other})"
+    return Reading(fault, options={key: units})
 
 
 def setting_of(reader: Reader, faults: list[Reading]) -> str:

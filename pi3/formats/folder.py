@@ -8,12 +8,13 @@ import numpy as np
 
 from common.files import storage
 from common.files.depth import check_scale, fit_depth, is_stretched, some_stored
+from common.files.disk import tell_once
 from common.files.frames import list_frames
 from common.files.index import InScenes, Listing
 from common.files.pairing import pair_with
 from common.files.photographs import has_aspect
 from common.files.storage import list_folders
-from common.files.tables import read_pose, with_pose
+from common.files.tables import is_pose, read_pose, with_pose
 from common.sets.folders import COLOUR, DEPTH, camera_of, list_pairs, part_of, read_frame
 from common.sets.rgbd import Frame
 
@@ -41,6 +42,16 @@ def from_opencv(pose: np.ndarray, direction: str, axes: str) -> np.ndarray:
     """Converts a camera-to-world pose (4, 4) in OpenCV axes to the given `direction` and `axes`."""
     pose = pose @ AXES[axes].T
     return np.linalg.inv(pose) if direction == "world_to_camera" else pose
+
+
+def without_scale(pose: np.ndarray, source: object) -> np.ndarray:
+    """Removes a scale from the rotation of a camera-to-world pose (4, 4), with a warning."""
+    scale = np.cbrt(np.linalg.det(pose[:3, :3]))
+    if abs(scale - 1) < 1e-3 or scale <= 0 or not is_pose(pose):
+        return pose
+    remedy = "the camera positions must be in the depth's unit (see pose_scale)"
+    tell_once(f"WARNING: {source}: removed a scale of {scale:.3g} from the rotations: {remedy}")
+    return pose / [scale, scale, scale, 1]
 
 
 def check_form(depth_scale: float, poses: str, axes: str) -> None:
@@ -103,6 +114,7 @@ class RGBDFolder(sampling.Reader):
         "pi3/tools/data.py convert)"
     )
     choose = staticmethod(sampling.video_frames)
+    is_own = True
 
     def __init__(
         self,
@@ -172,9 +184,18 @@ class RGBDFolder(sampling.Reader):
         image_name, depth_name, name = self.usable(item)[number]
         form = self.depth_scale, self.half_pixel, self.camera
         frame = read_files(folder, image_name, depth_name, name, *form)
-        pose = to_opencv(frame.pose, self.poses, self.axes)
+        return frame._replace(pose=self._converted(frame.pose))
+
+    def stored_pose(self, item: int, number: int) -> np.ndarray | None:
+        if type(self) is not RGBDFolder:  # a subclass may change the poses
+            return None
+        name = self.usable(item)[number][2]
+        return self._converted(read_pose(self.sequences[item] / "pose" / f"{name}.txt"))
+
+    def _converted(self, pose: np.ndarray) -> np.ndarray:
+        pose = without_scale(to_opencv(pose, self.poses, self.axes), self.root)
         pose[:3, 3] /= self.pose_scale
-        return frame._replace(pose=pose)
+        return pose
 
     def is_stretched(self, item: int) -> bool:
         """Whether sequence `item` has depth maps that were each rescaled to their dtype's range.

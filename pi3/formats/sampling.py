@@ -28,6 +28,7 @@ class Reader(rgbd.Reader):
     pose_scale = 1.0  # units a metre
     half_pixel = False  # pixel centres at halves
 
+    is_own = False  # the sequences are the user's, with no window that is known to suit them
     has_normals: bool | None = True  # see `with_normals`
     mask_prob = 0.0  # how often a sample leaves out what is not the object
     metres: bool | None = None  # see `in_metres`; None: as the sequence says
@@ -51,6 +52,14 @@ class Reader(rgbd.Reader):
     def has_metres(self) -> bool:
         """Whether some sequence has depth in metres."""
         return any(self.in_metres(item) and self.has_depth(item) for item in range(len(self)))
+
+    def lacks_metres(self) -> bool:
+        """Whether some sequence has no depth in metres."""
+        return not all(self.in_metres(item) and self.has_depth(item) for item in range(len(self)))
+
+    def stored_pose(self, item: int, number: int) -> np.ndarray | None:
+        """The pose of a frame, or None if it cannot be read without the rest of the frame."""
+        return None
 
     def likely_lengths(self) -> list[int]:
         """The number of usable frames in each sequence. A reader may estimate it."""

@@ -11,7 +11,7 @@ pose         (4, 4) or (3, 4), camera to world, OpenCV's axes
 Optional keys:
 
 valid_mask   (H, W), false where the depth is to be ignored. Alias: `mask`
-sky          (H, W), true where the confidence is trained towards 0
+sky          (H, W), true where the depth is ignored and the confidence is trained towards 0
 has_depth    if false, `depth` is not needed and only the cameras are trained
 has_normals  whether the depth is used to supervise normals
 is_metric    whether the depth is in metres. Alias: `in_metres`
@@ -36,7 +36,7 @@ from common.sets.rgbd import Frame
 from common.sets.user_set import UserSet
 
 from . import sampling
-from .folder import check_form, to_opencv
+from .folder import check_form, to_opencv, without_scale
 from .samples import BATCH_KEYS
 
 _FLAGS = ("has_depth", "has_normals", "in_metres")
@@ -65,6 +65,7 @@ class UserClass(sampling.Reader):
     """
 
     choose = staticmethod(sampling.video_frames)
+    is_own = True
 
     def __init__(
         self,
@@ -187,6 +188,11 @@ class UserClass(sampling.Reader):
             return any(flags["in_metres"] for flags in with_depth)
         return self.metres and bool(with_depth)
 
+    def lacks_metres(self) -> bool:
+        """Judges by only the few sequences that the constructor has read."""
+        metric = [it["has_depth"] and (self.metres or it["in_metres"]) for it in self.probed]
+        return self.metres is False or not all(metric)
+
     def _flag(self, item: int, name: str) -> bool:
         last, flags = self._flags
         if last != item:
@@ -202,12 +208,13 @@ class UserClass(sampling.Reader):
         intrinsics = _intrinsics_of(values)
         if self.half_pixel:
             intrinsics[:2, 2] -= 0.5
-        pose = to_opencv(_pose_of(values), self.poses, self.axes)
+        pose = without_scale(to_opencv(_pose_of(values), self.poses, self.axes), self.root)
         pose[:3, 3] /= self.pose_scale
         frame = LabelledFrame(image, depth, intrinsics, pose)
         frame.maps, frame.others = values.further(BATCH_KEYS, follow=[("H", "W")])
         if "sky" in values:
             frame.maps["sky"] = values.array("sky", ("H", "W"), bool)
+            depth[frame.maps["sky"]] = 0  # such as a renderer's far plane
         self._flags = (item, flags)
         return frame
 

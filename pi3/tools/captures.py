@@ -17,7 +17,7 @@ import numpy as np
 
 from common.files import storage
 from common.files.cameras import Camera, pinhole, read_camera
-from common.files.depth import fit_depth, in_metres, list_depths, read_depth, read_exr
+from common.files.depth import in_metres, list_depths, read_depth, read_exr, resample_depth
 from common.files.disk import blame
 from common.files.frames import in_order
 from common.files.images import read_png16
@@ -71,7 +71,7 @@ def polycam(source: Path, depth_scale: float = 1000.0) -> Capture:
             note_left_out("with zero confidence", depth > 0, is_sure)
             depth = np.where(is_sure, depth, 0)
         note_left_out("beyond 5 m, where phone depth is unreliable", depth > 0, depth < 5)
-        depth = fit_depth(np.where(depth < 5, depth, 0), photo.shape)
+        depth = resample_depth(np.where(depth < 5, depth, 0), photo.shape)
         inner = (slice(border, photo.shape[0] - border), slice(border, photo.shape[1] - border))
         is_inner = np.pad(np.ones_like(depth[inner], bool), border)
         note_left_out("in the images' black border", depth > 0, is_inner)
@@ -216,4 +216,5 @@ def plain_folder(source: Path, **form) -> Capture:
 
 # ------------------------------------------------------------------------------ released names
 
+from common.files.depth import fit_depth  # noqa: F401
 from .colmap import colmap  # noqa: F401

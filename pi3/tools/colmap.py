@@ -150,6 +150,8 @@ def colmap(source: Path, images: Path | None = None) -> Capture:
     depths = np.concatenate([depths_of(image, model.points)[:, 2] for image in model.images])
     # Without any points there are only poses, which keep their scale
     unit = 3 / np.median(depths[depths > 0]) if (depths > 0).any() else 1.0
+    if unit != 1:
+        print(f"{source}: lengths are multiplied by {unit:.6g}, so they are not metres")
 
     def with_files(image: Registered) -> tuple:
         # Prefer the geometric depth map, which is checked for consistency with other views

@@ -45,3 +45,8 @@ def began_before_0_16(run: Run) -> bool:
     Such a run distils the metric scale on all pixels of a scene without depth, including the sky.
     """
     return run.first_format < 10
+
+
+def began_before_0_17(run: Run) -> bool:
+    """Whether the run began before 0.17, and so distils the mean distance of a scene's points."""
+    return run.first_format < 11

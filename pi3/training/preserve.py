@@ -21,7 +21,7 @@ from common.state import TrainState
 from common.validation import write_weights
 from common.weights import fit_weights, read_tensors
 
-from ..loss import mean_distance
+from ..loss import POINTS_FOR_SCALE, evenly_spaced, mean_distance
 from ..model import Pi3, Pi3X
 from ..nets.geometry import confident
 from ..weights import read_network
@@ -29,12 +29,28 @@ from . import old_runs
 
 # Name prefixes of the heads that each output depends on
 _HEADS = {"confidence": ("conf_",), "metric_scale": ("metric_", "point_")}
-_REASONS = {
-    "confidence": "there are no sky masks (sky.ckpt)",
-    "metric_scale": "no data set has metric depth",
+_MESSAGES = {
+    "confidence": "freezing the confidence head of `init`: there are no sky masks (sky.ckpt)",
+    "metric_scale": "distilling metric_scale from `init` on sequences without metric depth",
 }
+# Entries of `state.protected`: how this run distils the scale
+_WITHOUT_SKY = "metric_scale"
+_BY_MEDIAN = "median"
+_ONLY_UNLABELLED = "unlabelled"
 _Tensors = dict[str, Tensor]
 _Loss = Callable[..., _Tensors]  # (out, batch, term weights, *extra options)
+
+
+def choose_outputs(model: Pi3, sets: RunData, cfg: Config, run: Run) -> None:
+    """Completes `cfg.preserve` with the outputs that lack labels. Call this before `Run.decide`."""
+    listed = cfg.preserve
+    cfg.preserve = outputs_to_preserve(model, sets, cfg, run.saved, run.log.text)
+    if not listed:
+        run.protected(cfg.preserve or [])
+        return
+    others = [name for name in _outputs_of(model, cfg) if name not in cfg.preserve]
+    added = run.protected(_unlabelled(others, model, sets, cfg, run.saved, run.log.text))
+    cfg.preserve = [*cfg.preserve, *(name for name in others if name in added)]
 
 
 def protect_outputs(state: TrainState, cfg: Config, run: Run) -> Sequence[str]:
@@ -47,7 +63,11 @@ def protect_outputs(state: TrainState, cfg: Config, run: Run) -> Sequence[str]:
         run.log.text("WARNING: state.teacher is reserved: keep your teacher in a local variable")
     if run.is_new:
         write_teacher(state, run.checkpoints)
-    state.protected = [] if old_runs.began_before_0_16(run) else ["metric_scale"]
+    state.protected = [] if old_runs.began_before_0_16(run) else [_WITHOUT_SKY]
+    if not old_runs.began_before_0_17(run):
+        state.protected.append(_BY_MEDIAN)
+    if "metric_scale" in getattr(run, "protected_outputs", ()):
+        state.protected.append(_ONLY_UNLABELLED)
     return preserved_heads(cfg)
 
 
@@ -72,10 +92,14 @@ def protected(
         if not teacher_out:
             return losses
         mask = batch["mask"]
-        if "metric_scale" in state.protected:  # in a scene without depth, leave out the sky
+        if _WITHOUT_SKY in state.protected:  # in a scene without depth, leave out the sky
             has_depth = mask.flatten(1).any(1)[:, None, None, None]
             mask = torch.where(has_depth, mask, confident(teacher_out["conf"]))
-        term = weights["metric"] * scale_loss(out, teacher_out, mask)
+        errors_of = _scale_errors if _BY_MEDIAN in state.protected else scale_loss
+        errors = errors_of(out, teacher_out, mask)
+        if _ONLY_UNLABELLED in state.protected:
+            errors = errors * ~(batch["in_metres"] & batch["mask"].flatten(1).any(1))
+        term = weights["metric"] * errors.mean()
         return losses | {"preserved_scale": term, "loss": losses["loss"] + term}
 
     return loss_of
@@ -89,9 +113,7 @@ def outputs_to_preserve(
     This is `cfg.preserve` if it is set. If it is null, a resumed run keeps its stored value, and a
     new run selects each pretrained output that the data has no labels for.
     """
-    outputs = []
-    if cfg.model.train_conf and not cfg.conf_freeze:  # else nothing but the confidence is trained
-        outputs = ["confidence", "metric_scale"] if isinstance(model, Pi3X) else ["confidence"]
+    outputs = _outputs_of(model, cfg)
     if cfg.preserve is not None:
         given = [cfg.preserve] if isinstance(cfg.preserve, str) else cfg.preserve
         if not isinstance(given, list) or any(it not in outputs for it in given):
@@ -101,14 +123,32 @@ def outputs_to_preserve(
     if saved and saved.resumes:
         began_with = saved.record.options.get("preserve") or ()
         return [name for name in began_with if name in outputs] or None
-    if not (outputs and (saved or cfg.init)):
-        return None
+    return _unlabelled(outputs, model, sets, cfg, saved, say) or None
+
+
+def _outputs_of(model: Pi3, cfg: Config) -> list[str]:
+    if not cfg.model.train_conf or cfg.conf_freeze:  # the latter trains nothing but the confidence
+        return []
+    return ["confidence", "metric_scale"] if isinstance(model, Pi3X) else ["confidence"]
+
+
+def _unlabelled(
+    outputs: list[str],
+    model: Pi3,
+    sets: RunData,
+    cfg: Config,
+    saved: Saved | None,
+    say: Callable[[str], None],
+) -> list[str]:
+    """Returns those of the `outputs` that a new run has pretrained weights but no labels for."""
+    if not (outputs and (saved or cfg.init)) or (saved and saved.resumes):
+        return []
     weights = saved.weights if saved else read_network(cfg.init)[0]
     loaded = [name for name in outputs if _is_loaded(model, weights, _HEADS[name])]
     preserved = [name for name in loaded if not _is_judged(name, sets, cfg)]
     for name in preserved:
-        say(f"distilling {name} from `init`: {_REASONS[name]} (disable: preserve=[])")
-    return preserved or None
+        say(f"{_MESSAGES[name]} (disable: preserve=[])")
+    return preserved
 
 
 def freeze_preserved(model: Pi3, cfg: Config) -> None:
@@ -128,8 +168,8 @@ def _is_loaded(model: Pi3, weights: dict[str, Tensor], prefixes: tuple[str, ...]
 def _is_judged(output: str, sets: RunData, cfg: Config) -> bool:
     if output == "confidence":
         return bool(cfg.sky.ckpt) or "sky" in sets.extra_keys()
-    if cfg.data.replay and cfg.data.replay_from == "generated":
-        return True
+    if any(it.source.is_own and it.source.lacks_metres() for it in sets.trained):
+        return False
     return any(it.source.has_metres() for it in sets.trained)
 
 
@@ -176,6 +216,20 @@ def write_teacher(state: TrainState, checkpoints: Checkpoints) -> None:
     """Saves the teacher of a new run, if any, as start.pt, which is loaded on resume."""
     if state.teacher is not None:
         write_weights(checkpoints, state.teacher, state.about | {"step": 0}, "start.pt")
+
+
+def _scale_errors(out: _Tensors, first: _Tensors, mask: Tensor) -> Tensor:
+    """Like `scale_loss` for each scene (B,), but by the median ratio of the points' distances.
+
+    A mean is decided by far points, which are the teacher's least reliable ones.
+    """
+    mask = mask | ~mask.flatten(1).any(1)[:, None, None, None]
+    with torch.no_grad():
+        ratios = first["local_points"].norm(dim=-1) / out["local_points"].norm(dim=-1)
+        ratios = ratios.flatten(1).gather(1, evenly_spaced(mask.flatten(1), POINTS_FOR_SCALE))
+        median = ratios.sort(1).values[:, POINTS_FOR_SCALE // 2]  # `median` is not deterministic
+        wanted = out["metric"] * median
+    return (out["metric"].log() - wanted.log()).square()
 
 
 def scale_loss(out: dict[str, Tensor], first: dict[str, Tensor], mask: Tensor) -> Tensor:
