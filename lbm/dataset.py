@@ -30,7 +30,7 @@ from .augment import photometric, stretch
 from .formats import agreement
 from .formats.clips import ClassClips, Clip
 from .formats.prepared import first_images
-from .readers import find_tracks, list_sequences, load_frames, load_tracks
+from .readers import find_tracks, list_sequences, load_frames, load_tracks, within_image
 
 _WAY_OUT = "`python lbm/tools/data.py check` draws it; data.check false trains anyway"
 
@@ -63,6 +63,7 @@ class KubricDataset(EpochDataset):
     max_stride = 1
     whole_frame = True
     late_points = False
+    stretch_above = 1.34
 
     def __init__(
         self,
@@ -81,6 +82,7 @@ class KubricDataset(EpochDataset):
         max_stride: int = 1,
         whole_frame: bool = True,
         late_points: bool | None = None,
+        stretch_above: float = 1.34,
     ):
         if is_class(root):
             self._class_clips = ClassClips(root, channels)
@@ -104,6 +106,7 @@ class KubricDataset(EpochDataset):
         self.max_stride = max_stride
         self.whole_frame = whole_frame
         self.late_points = late_points
+        self.stretch_above = stretch_above
         self.report = self.check() if check else ""
 
     @property
@@ -168,8 +171,11 @@ class KubricDataset(EpochDataset):
         times = slice(start, start + span, stride)
         tracks = clip.coords[:, times].transpose(1, 0, 2)  # (T, P, 2)
         visible, known = ~clip.hidden[:, times].T, clip.known[:, times].T  # (T, P)
+        if self._class_clips:  # for files, `convert` has done this
+            visible, known = within_image(tracks, visible, known, frames.shape[1:3])
 
-        if self.resize and self.whole_frame and is_out_of_reach(frames.shape[1:3], self.size):
+        is_other_shape = is_out_of_reach(frames.shape[1:3], self.size, self.stretch_above)
+        if self.resize and self.whole_frame and is_other_shape:
             frames, tracks = stretch(frames, tracks, self.size)
         elif self.resize or (np.array(frames.shape[1:3]) < self.size).any():
             frames, tracks = cover(frames, tracks, self.size)

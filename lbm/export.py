@@ -27,7 +27,7 @@ from common.zoo.messages import NAMES, tell_weights
 
 from .inference.network import check_memory_size
 from .model import LBM, MEMORY, at_frame, at_queries, closeness, encode
-from .nets.backbone import sample_tokens
+from .nets.backbone import sample_tokens, shrunk
 from .nets.cells import rescale
 from .nets.transformer import Memory, empty_memory
 from .weights import file_of, load_model
@@ -119,7 +119,10 @@ class OnnxLBM:
         for i, frame in enumerate(frames):
             new = queries[0, :, 0] == i
             places = torch.where(new[:, None], queries[0, :, 1:], places)
-            out = self.file(frame.float(), places, new, *state.values())
+            small = shrunk(frame, about.get("input_size", frame.shape[-2:]))
+            zoom = torch.tensor([small.shape[3] / frame.shape[3], small.shape[2] / frame.shape[2]])
+            out = self.file(small.float(), places * zoom, new, *state.values())
+            out["points"] = out["points"] / zoom
             state = {name: out[f"next_{name}"] for name in STATE}
             found = {name: out[name][None] for name in ("points", "visible", "uncertainty")}
             found = at_queries(found, places[None], new[None])  # older files do not know this

@@ -26,7 +26,7 @@ from numpy.typing import ArrayLike
 from torch import Tensor, nn
 from torch.func import functional_call
 
-from .nets.backbone import Backbone, pyramid, sample_tokens
+from .nets.backbone import Backbone, pyramid, sample_tokens, shrunk
 from .nets.cells import STRIDE, cell_center, cell_index, rescale
 from .nets.host import as_array, eval_mode, image_tensor
 from .nets.recompute import recompute
@@ -246,7 +246,7 @@ class LBM(nn.Module):
         """`inference` with one frame (B, 3, h0, w0) in memory: yields what it finds in each."""
         for i, image in enumerate(frames):
             size = image.shape[-2:]
-            features = self.backbone(image)
+            features = self.backbone(shrunk(image, self.input_size))
             frame = encode(features)
             places = rescale(queries[..., 1:], size, self.input_size)
             here = sample_tokens(features[:, None], at_frame(0, places), self.input_size)
@@ -504,7 +504,7 @@ class Tracker:
         image = self._image(first_frame)
         self.size = image.shape[-2:]
         with eval_mode(self.model):
-            self.features = self.model.backbone(image[None])
+            self.features = self.model.backbone(shrunk(image[None], self.model.input_size))
         self.last, self.token = self.look(points)
         self.memory = empty_memory(self.token, self.model.memory_size, encode(self.features).dtype)
 
@@ -529,7 +529,7 @@ class Tracker:
         self.size = image.shape[-2:]
         queried = torch.ones(self.last.shape[:2], dtype=torch.bool, device=image.device)
         with eval_mode(self.model):
-            self.features = self.model.backbone(image[None])
+            self.features = self.model.backbone(shrunk(image[None], self.model.input_size))
             inputs = self.token, encode(self.features), self.memory, queried, self.last
             out, self.memory = self.model.find(*inputs, self.spatial_penalty)
         found = self.model.report(out, self.size)

@@ -23,7 +23,7 @@ from common.sets.user_set import is_class
 
 from ..dataset import KubricDataset, clips_of, opened_clips, reference_source
 from ..readers import FILES, find_files, frame_ids, list_videos, make_sample, resize_video
-from ..readers import sample_first, sample_strided, tapvid_share
+from ..readers import sample_first, sample_strided, tapvid_share, within_image
 from .clips import Clip
 
 _Samples = Iterator[tuple[str, dict[str, Any]]]
@@ -147,11 +147,12 @@ def _sample_of(clip: Clip, query_mode: str, channels: int) -> dict[str, Any]:
     """Returns the sample that `clip` would give after `tools/data.py convert` to a TAP-Vid file."""
     video: Any = clip.frames(0, clip.coords.shape[1])[..., :channels]
     points = (clip.coords / video.shape[2:0:-1]).astype(np.float32)
-    element = {"video": video, "points": points, "occluded": clip.hidden, "known": clip.known}
+    visible, known = within_image(clip.coords, ~clip.hidden, clip.known, video.shape[1:3])
+    element = {"video": video, "points": points, "occluded": ~visible, "known": known}
     sample = make_sample(element, query_mode)
     if video.shape[-1] == 4:  # `make_sample` keeps and resizes only the RGB channels
         fourth = resize_video(video[..., 3])[..., :1]
         sample["video"] = np.concatenate([sample["video"], fourth], -1)
     choose = sample_first if query_mode == "first" else sample_strided
-    queried, _ = choose(points, clip.hidden)
+    queried, _ = choose(points, ~visible)
     return sample | clip.select(slice(None), queried)

@@ -141,6 +141,7 @@ def follow(
             anchors[mine[inside]] = coordinates[inside]
     tracks = np.zeros((POINTS, frames, 2))
     hidden = np.zeros((POINTS, frames), bool)
+    is_wrong = np.zeros(POINTS, bool)
     for number, piece in enumerate(pieces):
         mine = owner == number
         for frame in range(frames):
@@ -150,7 +151,12 @@ def follow(
             for above in pieces[number + 1 :]:
                 out |= above.cover(above.coordinates(frame, points)) > 0
             hidden[mine, frame] = out
-    return tracks.astype(np.float32), hidden
+            miss = (piece.coordinates(frame, points) - anchors[mine]) @ piece.places[frame, :, :2].T
+            is_wrong[mine] |= ~out & (np.linalg.norm(miss, axis=1) > 0.1)
+    # `Piece.pixels` does not converge on strong bends: other tracks are repeated instead
+    rows = np.arange(POINTS)
+    rows[is_wrong] = np.resize(rows[~is_wrong], is_wrong.sum())
+    return tracks[rows].astype(np.float32), hidden[rows]
 
 
 def clip(
