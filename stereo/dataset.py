@@ -18,6 +18,7 @@ import numpy as np
 
 from common import config, data
 from common.files import storage
+from common.files.depth import is_sparse
 from common.files.disk import tell_once
 from common.log import set_of
 from common.runtime.words import plural
@@ -160,6 +161,8 @@ class StereoDataset(EpochDataset):
     one is gone through in epochs. configs/default.yaml describes the options from `image_sizes` on.
     """
 
+    warps_sparse = False  # see `old_runs.flips_sparse_labels`
+
     sets: list[StereoSet]  # or one's folder or FILE.py:NAME, with the published augmentations
     seed: int = 0
     samples_per_step: int = 1  # on all ranks: these have one size
@@ -269,11 +272,15 @@ class StereoDataset(EpochDataset):
         flip = flip and rng.random() < self.flip_probability
         upside_down = "vertical_flipping" in source.augment
         upside_down = upside_down and rng.random() < self.vertical_flip_probability
-        if flip:  # what was on the right is on the left, and mirrored
-            left, right = right, left
         truth = read_truth(pair, "right" if flip and pair.right_disparity else "left")
         if flip and not pair.right_disparity:
-            truth = augment.right_view_disparity(truth)
+            if self.warps_sparse or not is_sparse(truth > 0):
+                truth = augment.right_view_disparity(truth)
+            else:  # occluded points would show through the gaps of the foreground
+                tell_once(f"{source.name}: pairs with only sparse left disparities are not flipped")
+                flip = False
+        if flip:  # what was on the right is on the left, and mirrored
+            left, right = right, left
         check_size(pair, truth, left)
         maps, others = read_further(pair)
         if flip and maps:
@@ -370,7 +377,9 @@ def training_data(dataset: StereoDataset, cfg, pairs: int | None = None) -> RunD
     def open_other(folder: Path, generated: bool) -> StereoDataset:
         path = str(folder / "train" if generated else folder)
         entry = {"path": path, "label_type": dataset.sets[0].label_type}
-        return open_data(cfg, pairs or data.samples_a_step(cfg), [entry])
+        replayed = open_data(cfg, pairs or data.samples_a_step(cfg), [entry])
+        replayed.warps_sparse = getattr(dataset, "warps_sparse", False)
+        return replayed
 
     scenes = "stereo", "--scenes 100 --near 0.06 0.3 --val_scenes 0", open_other
     sets = RunData(cfg)

@@ -214,6 +214,7 @@ def _open_run_data(cfg, run: Run) -> RunData:
     """Open all data sets. A new run also checks them."""
     log = run.log
     dataset = open_data(cfg, data.samples_a_step(cfg))
+    dataset.warps_sparse = old_runs.flips_sparse_labels(run)
     held_out = open_held_out(cfg)
     limit = dataset.max_disparity if old_runs.trains_to_config_range(run) else math.inf
     for source in [*dataset.sets, *held_out]:

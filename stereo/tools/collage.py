@@ -148,7 +148,10 @@ def compose(pieces: list[Piece]) -> tuple[np.ndarray, np.ndarray]:
     height, width = disparity.shape
     size = width // FINER, height // FINER
     colour = cv2.resize(colour, size, interpolation=cv2.INTER_AREA)
-    return colour, disparity[::FINER, ::FINER] / FINER
+    corner = disparity[::FINER, ::FINER]
+    mean = cv2.resize(disparity, size, interpolation=cv2.INTER_AREA)
+    spread = np.ptp(disparity.reshape(size[1], FINER, size[0], FINER), axis=(1, 3))
+    return colour, np.where(spread < 1, mean, corner) / FINER  # no mean across a depth edge
 
 
 def photograph(rng: Generator, view: np.ndarray, blur: float, grain: float) -> np.ndarray:

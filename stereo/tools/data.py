@@ -15,6 +15,7 @@ formats. For `check`, ROOT is whatever `train.py --data` takes.
 
 import argparse
 import sys
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
@@ -145,12 +146,27 @@ def convert(pairs: Sequence[Pair], out: str, val: int = 0, overwrite: bool = Fal
     sources.report_missing("removed from the set")
     findings = verdict.sample(len(pairs), partial(examine_pairs, pairs, quick=True)).values()
     proven = verdict.after_converting([finding for finding in findings if not finding.error])
+    _report_reading(pairs)
     proof.report()
     report_split(Path(out), *counts, val, "pair")
     if counts[1]:
         held_out = list(read_names(Path(out, "val")).values())
         print(f"Validation {'pair' if len(held_out) == 1 else 'pairs'}: {some_of(held_out)}")
     return bad + proven
+
+
+def _report_reading(pairs: Sequence[Pair]) -> None:
+    """Print the unit in which the labels were read, and what FSD's layout cannot store."""
+    codecs = Counter(pair.codec for pair in pairs)
+    each = some_of([f"{codec} ({plural(count, 'pair')})" for codec, count in codecs.most_common()])
+    if len(codecs) > 1:
+        print(f"WARNING: disparities were read as {each}: if they share one unit, pass --codec")
+    else:
+        print(f"Disparities were read as {each}")
+    if any(pair.sparse for pair in pairs):
+        print("The output does not record that labels are sparse: set data.datasets.0.sparse=true")
+    if any(pair.mask for pair in pairs):
+        print("Occlusion masks are not converted: evaluate non-occluded pixels on the source")
 
 
 def _without_converted(pairs: Pairs, out: Path) -> Pairs:

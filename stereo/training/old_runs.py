@@ -59,3 +59,8 @@ def trains_to_config_range(run: Run) -> bool:
     Such a run takes its disparity range for training from the config, not from its weights.
     """
     return run.first_format < 7
+
+
+def flips_sparse_labels(run: Run) -> bool:
+    """Whether the run began before 0.17, and so also warps sparse disparities to flip a pair."""
+    return run.first_format < 11
