@@ -40,7 +40,7 @@ from .formats.pictures import background_color
 from .formats.sources import check_cache, first_images
 from .formats.user_objects import BATCH_KEYS, UserObjects, Views
 from .inference.inputs import list_pictures, read_input
-from .inference.settings import PRED_TYPES
+from .inference.settings import PRED_TYPES, size_range
 from .model import Frozen
 from .nets import clip
 from .nets.camera import DOMAINS, camera_angles, camera_vectors, normal_rotations, view_names
@@ -378,16 +378,22 @@ class _FirstNames(Subset):
         return islice(self.dataset, len(self))
 
 
-def read_pictures(cfg, frozen: Frozen) -> dict[str, dict]:
-    """{name: what `sampler` takes} of the folder of pictures that validation samples from."""
+def read_pictures(cfg, frozen: Frozen, stored: dict | None = None) -> dict[str, dict]:
+    """{name: what `sampler` takes} of the folder of pictures that validation samples from.
+    stored: the run's inference settings, by which they are framed as in infer.py.
+    """
     if not cfg.val.pictures:
         return {}
     views = view_names(cfg.model.num_views)
     domains = PRED_TYPES.get(cfg.data.pred_type, DOMAINS)
     camera = camera_vectors(camera_angles(cfg.data.condition_view, views), domains)
+    size = cfg.data.resolution
+    stored = stored or {}
+    crop_size = stored.get("crop_size") or round(0.75 * size)
+    framing = {"crop_size": crop_size, "size_range": size_range(stored)}
     pictures = {}
     for name, path in list_pictures(Path(cfg.val.pictures)).items():
-        picture = read_input(path, cfg.data.resolution, frozen.image_encoder.image_size)
+        picture = read_input(path, size, frozen.image_encoder.image_size, **framing)
         pictures[name] = data.stack([picture | {"camera": camera, "seed": cfg.seed}])
     return pictures
 

@@ -191,7 +191,7 @@ def _read(
     views = args.views
     angles = camera_angles(args.condition_view, views)
     if args.published:
-        angles = published_angles(len(views))
+        angles = published_angles(len(VIEWS))[[VIEWS.index(view) for view in views]]
     camera = camera_vectors(angles, PRED_TYPES[args.domain])
     form = (args.size, networks.frozen.image_encoder.image_size, args.background, args.crop_size)
     size_range = settings.size_range(networks.inference_settings)

@@ -102,7 +102,6 @@ def main() -> None:
 
     # Data
     sets, others = _open_run_data(cfg, run, frozen)
-    pictures = read_pictures(cfg, frozen)
     samples = len(sets.train) + (0 if cfg.val.root else len(sets.held_out or []))
     total_steps = _schedule_length(run, len(sets.train))
 
@@ -118,6 +117,7 @@ def main() -> None:
     state.extra = {}  # also saved and resumed: your scheduler, second network or optimizer
     _warn_of_options(state, cfg)
     pipeline_config = _store_settings(state, run, sets, roots, frozen, unet_config)
+    pictures = read_pictures(cfg, frozen, settings.from_config(state.config) | state.inference)
     rate = lambda step: rate_at(cfg.lr_scheduler, step, cfg.warmup_steps, total_steps)
 
     # Resume

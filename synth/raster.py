@@ -133,10 +133,16 @@ def alpha_of(mesh: Mesh, triangle: np.ndarray, weight: np.ndarray) -> np.ndarray
 
 
 def render_mesh(
-    mesh: Mesh, camera: Camera, sun: np.ndarray, ambient: float = 0.6, diffuse: float = 0.5
+    mesh: Mesh,
+    camera: Camera,
+    sun: np.ndarray,
+    ambient: float = 0.6,
+    diffuse: float = 0.5,
+    soft_highlights: bool = False,
 ) -> dict:
     """One frame of a lit, textured mesh: the entries of scene.render but `surfaces`; normals are
     interpolated and turned towards the camera. No antialiasing.
+    soft_highlights: compress values above 191 to at most 240, so that they differ from white.
     """
     with_holes = any(texture.shape[2] == 4 for texture in mesh.textures)
     is_solid = (lambda f, bary: alpha_of(mesh, f, bary) >= 0.5) if with_holes else None
@@ -179,7 +185,10 @@ def render_mesh(
         full[hit] = values
         return full
 
-    rgb = image((np.clip(colour * light, 0, 1) * 255 + 0.5).astype(np.uint8), 0)
+    lit = colour * light
+    if soft_highlights:
+        lit = np.where(lit > 0.75, 0.75 + 0.19 * np.tanh((lit - 0.75) / 0.19), lit)
+    rgb = image((np.clip(lit, 0, 1) * 255 + 0.5).astype(np.uint8), 0)
     return {"rgb": rgb, **truth_of(camera, depth, image(points, np.nan), image(normal, 0), hit)}
 
 
