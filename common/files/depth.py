@@ -135,8 +135,30 @@ def resample_depth(depth: np.ndarray, shape: tuple[int, ...]) -> np.ndarray:
         return depth
     inverse = 1 / np.where(depth > 0, depth, np.nan)
     is_smooth = np.abs(cv2.Laplacian(inverse, -1)) < 0.02 * inverse
+    is_smooth[[0, -1]] = is_smooth[:, [0, -1]] = False  # OpenCV would repeat the border
     smooth = 1 / cv2.resize(np.where(is_smooth, inverse, np.nan), shape[1::-1])
-    return np.where(np.isfinite(smooth), smooth, fit_depth(depth, shape))
+    return np.where(np.isfinite(smooth), smooth, _along_slopes(depth, inverse, shape))
+
+
+def _along_slopes(depth: np.ndarray, inverse: np.ndarray, shape: tuple[int, ...]) -> np.ndarray:
+    """`fit_depth`, but each pixel continues the slope of its flatter side."""
+    change = np.zeros(shape[:2], depth.dtype)  # relative, of the inverse depth
+    for axis in (0, 1):
+        before = np.diff(inverse, axis=axis, prepend=np.nan)
+        after = np.diff(inverse, axis=axis, append=np.nan)
+        slope = depth * np.where(np.isnan(after) | (abs(before) < abs(after)), before, after)
+        old, new = depth.shape[axis], shape[axis]
+        offset = (2 * np.arange(new) + 1) * old % (2 * new) / (2 * new) - 0.5
+        slope = fit_depth(np.where(abs(slope) < 0.1, slope, 0), shape)  # a steeper one is an edge
+        change += slope * np.expand_dims(offset, 1 - axis)
+    return fit_depth(depth, shape) / (1 + change)
+
+
+def has_far_plane(depth: np.ndarray) -> bool:
+    """Whether depth (H, W), 0 where unknown, seems to have its sky at one large distance."""
+    is_farthest = depth > 0.9995 * depth.max()
+    others = depth[(depth > 0) & ~is_farthest]
+    return bool(0 < 0.02 * others.size < is_farthest.sum() and depth.max() > 7 * np.median(others))
 
 
 def is_sparse(known: np.ndarray) -> bool:

@@ -13,6 +13,7 @@ from pathlib import Path
 import cv2
 import numpy as np
 
+from common.files.depth import has_far_plane
 from common.runtime.words import plural
 from common.sets import consistency as fit
 from common.sets import verdict
@@ -177,7 +178,7 @@ def faults_of(depth: np.ndarray) -> list[str]:
     is_far = codes[-1] > np.median(others) + 500  # 1.3 times
     if is_far and counts[-1] > 0.02 * counts.sum() and are_holes(depth):
         faults.append("the largest depth seems to mark unknown pixels, instead of 0")
-    elif codes[-1] > np.median(others) + 4000 and counts[-1] > 0.02 * counts.sum():  # 7 times
+    elif has_far_plane(depth):
         remedy = "convert with a --max_depth below it, or it is trained as a surface"
         faults.append(f"the largest depth seems to be the sky at a far plane: {remedy}")
     return faults

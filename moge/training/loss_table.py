@@ -61,7 +61,7 @@ def losses_for(model: MoGe, cfg: config.Config) -> config.Config:
             is_edit = name in own and "function" not in term.typed
             if is_edit and _with_typed(default, term) == term and not keeps_whole_terms:
                 own[name] = config.Config(_with_typed(own[name], term))
-            elif term != default:
+            elif term != default or (term.typed and not keeps_whole_terms):
                 own[name] = config.Config(own.get(name, {}) | term)
     return table
 

@@ -6,10 +6,14 @@ from functools import cache
 
 import numpy as np
 
+from common.files.disk import tell_once
+
 from ..nets.views import overlapping
-from .sampling import Reader
+from .sampling import Reader, nearest_unused
+from .user_class import LostPose
 
 _View = dict[str, np.ndarray]
+_NEARBY = 32  # frames that are tried in place of one whose pose is lost
 _PROBES = 5  # poses that measure the motion of a sequence
 _STILL = 0.02  # a camera stands still below this fraction of its sequence's speed
 
@@ -30,13 +34,19 @@ def overlapping_frames(
 
     @cache
     def pose_of(index: int) -> np.ndarray | None:
-        with suppress(OSError, ValueError):
+        with suppress(LostPose):
             pose = reader.stored_pose(item, usable[index])
             return view_of(index)["poses"] if pose is None else pose
+        tell_once(f"{reader.root}: skipping frames whose pose is not finite")
         return None
 
     with suppress(OSError, ValueError):  # the caller meets the fault again, and handles it
-        indices, _ = overlapping([usable.index(frame) for frame in frames], view_of, pose_of)
+        indices = [usable.index(frame) for frame in frames]
+        for place, index in enumerate(indices):
+            if pose_of(index) is None:
+                nearby = nearest_unused(index, [*range(len(usable))], indices)[:_NEARBY]
+                indices[place] = next((it for it in nearby if pose_of(it) is not None), index)
+        indices, _ = overlapping(indices, view_of, pose_of)
         frames = [usable[index] for index in indices]
     return frames, lambda frame: ready.pop(frame, None) or view(frame)
 

@@ -22,26 +22,33 @@ def overlapping(
 ) -> tuple[list[int], list[_View]]:
     """Returns frames that are connected by shared points, and their views.
 
-    Going outwards from the first frame, one that sees none of the views so far is moved towards
-    them until it does. If that does not help, or there is no depth to judge by, it stays.
+    Going outwards from the first frame with depth, one that sees none of the views so far is moved
+    towards them until it does. If that does not help, or there is no depth to judge by, it stays.
     Occlusion is ignored, so opposite views of one object overlap.
 
     frames: indices into a sequence. pose_of: returns None for a frame that cannot be used.
     """
-    chosen: dict[int, int] = {}  # by position in the sample
-    views: dict[int, _View] = {}
-    clouds: list[np.ndarray] = []
-    for place in sorted(range(len(frames)), key=lambda place: abs(frames[place] - frames[0])):
+    views: dict[int, _View] = {}  # by position in the sample
+    for start, frame in enumerate(frames):
+        views[start] = view_of(frame)
+        if views[start]["depth"].any():
+            break
+    else:
+        return frames, [*views.values()]
+    chosen = {start: frames[start]}
+    clouds = {frames[start]: _world_points(views[start])}
+    others = [place for place in range(len(frames)) if place != start]
+    for place in sorted(others, key=lambda place: abs(frames[place] - frames[start])):
         frame = frames[place]
-        for other in _towards(frame, [*chosen.values()]) if clouds else ():
+        for other in _towards(frame, [*clouds]):
             pose = pose_of(other)
-            if pose is not None and _sees(pose, views[0], np.stack(clouds)):
+            if pose is not None and _sees(pose, views[start], np.stack([*clouds.values()])):
                 frame = other
                 break
         chosen[place] = frame
         views[place] = view_of(frame)
         if views[place]["depth"].any():
-            clouds.append(_world_points(views[place]))
+            clouds[frame] = _world_points(views[place])
     return [chosen[it] for it in sorted(chosen)], [views[it] for it in sorted(views)]
 
 
