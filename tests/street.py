@@ -107,7 +107,7 @@ class View:
         return image.clip(0, 255).astype(np.uint8)
 
 
-def cast(rays: np.ndarray, pose=None, lorry: float | None = None, far: float = FAR) -> View:
+def cast(rays: np.ndarray, pose=None, lorry: float | None = None, far=FAR, boards=None) -> View:
     """Follow rays (H, W, 3) of a camera. lorry: the z of its back, if there is one."""
     pose = np.eye(4) if pose is None else np.asarray(pose)
     rays, rotation = np.float32(rays), np.float32(pose[:3, :3])
@@ -130,7 +130,7 @@ def cast(rays: np.ndarray, pose=None, lorry: float | None = None, far: float = F
     along = oz + t * dz
     hit(HOUSE, t, ((along - 6) % 40 < 18) & (np.abs(along) < 110) & (oy + t * dy > -5))
     back = [] if lorry is None else [(LORRY, float(lorry), (-0.5, 2.1), (-2.2, 1.5))]
-    for number, z, (left, right), (top, bottom) in [*BOARDS, *back]:
+    for number, z, (left, right), (top, bottom) in [*(boards or BOARDS), *back]:
         t = (z - oz) / dz
         x, y = ox + t * dx, oy + t * dy
         hit(number, t, (x > left) & (x < right) & (y > top) & (y < bottom))
@@ -211,6 +211,16 @@ def garbage(values: np.ndarray, unsure: np.ndarray, typical: float, seed=0) -> n
     rough = np.random.default_rng(seed).standard_normal(unsure.shape, np.float32)
     wrong = typical * np.exp(0.6 * smooth(unsure.shape, seed) + 0.1 * rough)
     return np.where(unsure, wrong, values).astype(np.float32)
+
+
+def predicted(view: View, typical: float, seed=0, flaw: str = "") -> np.ndarray:
+    """A network's depth (H, W), with `garbage` on the sky and the lorry. The rest is exact, unless
+    the flaw is "blur" (of the log depth, by one pixel) or "no poles".
+    """
+    if flaw == "no poles":
+        view = cast(view.rays, view.pose, view.lorry, boards=[it for it in BOARDS if it[0] != POLE])
+    depth = garbage(view.depth, view.sky | view.moving, typical, seed)
+    return np.exp(cv2.GaussianBlur(np.log(depth), (0, 0), 1)) if flaw == "blur" else depth
 
 
 def inner(mask: np.ndarray, margin: int = 1) -> np.ndarray:

@@ -97,6 +97,18 @@ def is_copy(found: np.ndarray, image: np.ndarray) -> bool:
     return found.shape == image.shape and np.abs(np.int16(found) - image).mean() < 6
 
 
+def scattered(depth: np.ndarray, reach: float = 80) -> np.ndarray:
+    """Depth (H, W) at a random 1 % of the pixels, and 0 elsewhere."""
+    is_hit = (np.random.default_rng(0).random(depth.shape) < 0.01) & (depth < reach)
+    return np.where(is_hit, depth, np.float32(0))
+
+
+def off_outlines(depth: np.ndarray) -> np.ndarray:
+    """Depth (H, W), and 0 within two pixels of the sky or of a jump."""
+    depth, window = np.nan_to_num(depth, posinf=0), np.ones((5, 5), np.uint8)
+    return depth * (cv2.dilate(depth, window) < 1.3 * cv2.erode(depth, window))
+
+
 def lidar(depth: np.ndarray, reach: float = 80) -> np.ndarray:
     """Depth (H, W) as a lidar measures it: at 6 % of the pixels, on lines, and 0 elsewhere."""
     row, column = np.indices(depth.shape)

@@ -12,6 +12,7 @@ from common import config
 from common.checkpoint import Checkpoints
 from common.images import read_image, write_image
 from common.log import Logger
+from common.resume.record import FORMAT
 from common.scoring.history import Measure, Progress, Result
 from common.scoring.refinement_ablation import Refinement
 from common.state import new_state
@@ -24,6 +25,8 @@ class Run:
     """A training of a single number, whose own error is its distance from 10. How well the
     reference does is a function of the number.
     """
+
+    measures = (ERROR,)
 
     def __init__(self, folder, step: int = 0, reference=lambda weight: 1.0, **options):
         val = {"first": None, "keep": "elsewhere", "keep_within": 0.05, "drawn": 2}
@@ -44,7 +47,7 @@ class Run:
             cfg,
             state,
             self.checkpoints,
-            [ERROR],
+            list(self.measures),
             own=["own"],
             score=self.score,
             reference=("", "", lambda *_: ["reference"]),
@@ -283,3 +286,56 @@ def test_pictures_that_cannot_be_joined_are_reported(tmp_path, capsys):
     again.validation.start(10, 10)
     again.end()
     assert capsys.readouterr().out.count("skipped val/before_best_last") == 1
+
+
+class Redefined(Run):
+    """Its two metrics were redefined in format 11. factors: {(metric, weight): of that score}."""
+
+    measures = (Measure("error", "error", since=11), Measure("second", "second", since=11))
+
+    def __init__(self, folder, step: int, factors: dict):
+        super().__init__(folder, step)
+        self.factors = factors
+        self.validation.labels = lambda: "a digest"
+        self.validation.start(step, 100)
+
+    def score(self, samples: list[str], drawn: int) -> Result:
+        result, weight = super().score(samples, drawn), self.model.weight.item()
+        result.means["second"] = 1.0
+        for name in result.means if samples == ["own"] else ():
+            result.means[name] *= self.factors.get((name, weight), 1)
+        return result
+
+
+@pytest.mark.parametrize(
+    "earlier",
+    [
+        pytest.param({("error", 8): 0.1}, id="best weights"),  # nothing later would beat that
+        pytest.param({("second", 8): 0.995}, id="second metric"),
+        pytest.param({("error", 0): 0.5}, id="initial weights"),
+        pytest.param({}, id="no difference"),
+    ],
+)
+def test_scores_of_an_earlier_definition_are_computed_again(earlier, tmp_path):
+    run = Redefined(tmp_path, 0, earlier)
+    run.at(10, 8.0)
+    run.at(20, 4.0)
+    old = {key: value for key, value in run.end().items() if key != "format"}
+    (tmp_path / "progress.json").write_text(json.dumps(old))
+
+    run = Redefined(tmp_path, 20, {})
+    run.at(30, 9.0)
+    progress = run.end()
+    errors = {"0": 10, "10": 2, "30": 1} | ({} if earlier else {"20": 6})
+    assert {step: it["own"]["error"] for step, it in progress["scores"].items()} == errors
+    assert {it["own"]["second"] for it in progress["scores"].values()} == {1}
+    assert progress["best"] == 30 and stored(tmp_path).weight == 9
+    backups = [json.loads(it.read_text()) for it in tmp_path.glob("earlier_*/progress.json")]
+    assert [it["scores"] for it in backups] == [old["scores"]] * bool(earlier)
+    log = (tmp_path / "log.txt").read_text()
+    assert ("metrics or samples have changed" in log) == bool(earlier)
+    assert progress["format"] == FORMAT
+
+    run = Redefined(tmp_path, 30, {})  # from now on, checking the best weights is enough
+    run.at(40, 5.0)
+    assert run.end()["scores"].keys() == {*errors, "40"} and ("own", 0) not in run.scored

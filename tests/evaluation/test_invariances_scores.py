@@ -121,7 +121,7 @@ def test_pi3_scores_the_truth_perfectly(name, score_pi3):
             assert value == 100, key
         elif key.startswith(("delta", "nc")):
             assert value > 0.999, key
-        elif key not in ("frames", "valid_pixels", "without_baseline", "at_edges"):
+        elif key not in ("frames", "valid_pixels", "without_baseline"):
             limit = 0.01 if key.endswith("deg") else 1e-4 * (change.unit if key in lengths else 1)
             assert value < limit, key
 
@@ -328,13 +328,11 @@ def test_moge_scores_low_edges_perfectly_unless_published(score_moge, tmp_path):
 
 
 @pytest.mark.expensive
-def test_moge_counts_what_it_leaves_out(score_moge, monkeypatch):
-    """The square view lacks a quarter of the image, and here half of its labels lie at edges."""
-    upper_half = lambda depth: (depth > 0) & (np.arange(96) < 48)[:, None]
-    monkeypatch.setattr(moge.eval, "away_from_edges", upper_half)
+def test_moge_counts_what_it_leaves_out(score_moge):
+    """The square view lacks a quarter of the image."""
     _, screen = score_moge(Change(), "--width", 96, "--height", 96)
     share = re.search(r"([\d.]+) % of the labels are ignored", screen)
-    assert float(share[1]) == pytest.approx(25 + 75 / 2, abs=1)
+    assert float(share[1]) == pytest.approx(25, abs=1)
     with pytest.raises(ValueError, match="nothing could be evaluated: no image has readable depth"):
         score_moge(Change(), depth=np.full((192, 256), np.nan, np.float32))
 

@@ -16,7 +16,7 @@ import trimesh
 from runs import script
 from street_files import assert_board_shows, assert_colours_show, degrees, files_in, is_copy
 from street_files import lidar, read_cloud, recognise, record_sheets, relative, thumbnail
-from street_files import warnings_in
+from street_files import off_outlines, scattered, warnings_in
 
 from common.files.video import Mp4Writer, VideoReader
 from common.images import read_image, write_image
@@ -41,6 +41,8 @@ class Exact(MoGe):
     Version 1 has neither metres nor normals. jitter: of the logarithm of each view's scale.
     """
 
+    flaw = ""  # see `street.predicted`
+
     def __init__(self, poses=(None,), focal=street.FOCAL, aspect=4 / 3, version="v2", jitter=0.0):
         super().__init__("linear", (48, 48))
         self.weight = torch.nn.Parameter(torch.zeros(1))
@@ -54,7 +56,7 @@ class Exact(MoGe):
     def forward(self, image, num_tokens):
         is_mirrored, number = divmod(recognise(image[0], self.thumbnails), self.count)
         view = self.view(number, image.shape[3], image.shape[2])
-        depth = street.garbage(view.depth, view.sky, 30.0, number)
+        depth = street.predicted(view, 30.0, number, self.flaw)
         rays = view.rays * np.where(view.sky[..., None], np.float32([0.5, 0.5, 1]), np.float32(1))
         scale = math.exp(self.jitter * math.sin(2.4 * number)) / UNIT
         out = {"points": rays * (scale * depth[..., None]) - np.float32([0, 0, 0.04])}
@@ -394,6 +396,7 @@ def test_a_panorama_that_is_much_finer_than_its_views():
 # ------------------------------------------------------------------------------ scores
 
 HALF = ["--width", 160, "--height", 120]
+LABELS = {"dense": np.copy, "lidar": lidar, "1 %": scattered, "off outlines": off_outlines}
 
 
 @pytest.fixture(scope="module")
@@ -401,16 +404,18 @@ def score(tmp_path_factory):
     """eval.py's scores for a view of 320 x 240 with labels of a kind."""
 
     @cache
-    def score(labels: str, *words, version: str = "v2") -> dict[str, float]:
+    def score(labels: str, *words, version: str = "v2", flaw: str = "") -> dict[str, float]:
         folder, view = tmp_path_factory.mktemp("scores"), street.view(320, 240)
         data, out = folder / "my data", folder / "scores.json"
-        depth = view.depth if labels == "dense" else lidar(view.depth)
+        depth = LABELS[labels](view.depth)
         depth = np.where(depth > 0, depth, np.nan)
         write_instance(data / "street", view.image, depth, normalised(), metric=True)
         names = {name: number for number, name in enumerate(street.NAMES)}
         write_segmentation(data / "street/segmentation.png", view.ids, names)
         (data / ".index.txt").write_text("street\n")
-        run("eval", Exact(version=version), "--data", data, "--out", out, *words)
+        model = Exact(version=version)
+        model.flaw = flaw
+        run("eval", model, "--data", data, "--out", out, *words)
         scores = json.loads(out.read_text())["results"]["my data"]["small"]
         print({name: round(value, 4) for name, value in scores.items()})
         return scores
@@ -441,12 +446,30 @@ def test_scores_of_version_1_with_the_true_camera_segments_and_edges(score):
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("labels", ["dense", "lidar"])
-def test_scores_at_half_size(labels, score):
+@pytest.mark.parametrize("labels", ["dense", "lidar", "1 %"])
+def test_an_exact_network_ranks_above_blur_and_missing_poles(labels, score):
+    exact = score(labels)
+    for flaw, least in (("blur", 0.02), ("no poles", 0.3)):
+        scores = score(labels, flaw=flaw)
+        for name in ("depth_scale_invariant", "depth_metric", "points_affine_invariant"):
+            assert exact[f"{name}.rel"] < 1e-3 and scores[f"{name}.rel"] > least, (flaw, name)
+
+
+@pytest.mark.expensive
+@pytest.mark.parametrize("labels", ["dense", "lidar", "1 %"])
+def test_missing_poles_count_at_half_size(labels, score):
+    """Poles have 3 % of the labels. At outlines, even the exact network misses some labels."""
+    exact, blind = score(labels, *HALF), score(labels, *HALF, flaw="no poles")
+    assert exact["depth_metric.delta1"] > max(0.97, blind["depth_metric.delta1"] + 0.02)
+    assert exact["depth_metric.rel"] < 0.5 < blind["depth_metric.rel"]
+
+
+@pytest.mark.expensive
+def test_half_size_costs_little_away_from_outlines(score):
     """A label is then half a pixel beside the ray that it is compared with: on the road, that
     leaves about 1 %.
     """
-    assert_near_zero(score(labels, *HALF), 0.02)
+    assert_near_zero(score("off outlines", *HALF), 0.02)
 
 
 @pytest.mark.parametrize(

@@ -222,8 +222,8 @@ def test_frames_of_two_sizes_are_trained_on_checked_and_scored(home, tmp_path):
     scores = json.loads((tmp_path / "scores.json").read_text())["all"]
     cropped = np.s_[10:-10, 13:-13]  # to the first frame's aspect ratio, as in infer.py
     depths = [depth[cropped] if n % 2 else depth for n, (_, depth, _) in enumerate(walk(8)[:4])]
-    labels = scores["valid_pixels"] / (1 - scores["at_edges"] / 100)
-    assert labels == pytest.approx(sum((depth > 0).sum() for depth in depths))
+    assert scores["valid_pixels"] == sum((depth > 0).sum() for depth in depths)
+    assert scores["at_edges"] == 0
 
 
 @pytest.mark.expensive

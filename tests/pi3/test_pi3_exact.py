@@ -17,12 +17,12 @@ from runs import script
 from scipy.spatial.transform import Rotation
 from street_files import PALETTE, assert_board_shows, assert_colours_show, degrees, files_in
 from street_files import is_copy, lidar, read_cloud, recognise, record_sheets, relative
-from street_files import thumbnail, warnings_in
+from street_files import off_outlines, scattered, thumbnail, warnings_in
 
 from common.files.video import Mp4Writer
 from common.images import read_image, write_image
 from pi3 import weights
-from pi3.inference import refine, results
+from pi3.inference import chunks, refine, results
 from pi3.model import Pi3, Pi3X
 from pi3.nets.geometry import transform
 from pi3.training import preserve
@@ -48,6 +48,8 @@ class Drive:
     scales: tuple[float, ...] = (0.03, 0.05, 0.02)  # of the lengths of consecutive calls
     is_metric: bool = False  # Pi3X
     has_confidence: bool = True
+    reach: float = np.inf  # beyond this depth it is not confident either
+    flaw: str = ""  # see `street.predicted`
 
     def __post_init__(self):
         self.view = cache(self.view)
@@ -100,8 +102,8 @@ class Drive:
         rng, scale = np.random.default_rng(call), self.scales[call % len(self.scales)]
         points, confidence = [], []
         for view in (self.view(number, size) for number in numbers):
-            unsure = view.sky | view.moving
-            depth = street.garbage(view.depth, unsure, 60.0, rng)
+            unsure = view.sky | view.moving | (view.depth > self.reach)
+            depth = street.predicted(view, 60.0, rng, self.flaw)
             error = self.noise * street.smooth(depth.shape, rng)
             error += (-1) ** call * self.bend * np.log10(depth / 10).clip(0)
             rays = np.where(view.sky[..., None], (self.sky_rays, self.sky_rays, 1), 1) * view.rays
@@ -387,6 +389,23 @@ def test_far_points_do_not_decide_the_join(infer):
     assert result.depth_errors()[result.true[result.keep] < 10].max() < 0.01
 
 
+@pytest.mark.expensive
+@pytest.mark.parametrize(("reach", "most"), [(np.inf, 0.05), (80, 0.25)], ids=["hills", "80 m"])
+def test_far_points_steady_the_rotation_between_chunks(reach, most):
+    """The depth is 1 % off. Near points alone turn the last camera by over 0.5 degrees, and a
+    translation from all points, with the hills, misplaces it by 0.8 m. Means of five draws.
+    """
+    drive = Drive(street.drive(12), GRID, noise=0.01, reach=reach, scales=(1.0,))
+    model, images, turns, shifts = drive.network(), np.stack(drive.photos()), [], []
+    for draw in range(5):
+        drive.calls = 30 * draw
+        poses = chunks.predict_parts(model, images, 4, 2, None)["camera_poses"]
+        error = np.linalg.inv(poses[0] @ drive.poses[-1]) @ poses[-1]
+        turns.append(np.degrees(Rotation.from_matrix(error[:3, :3]).magnitude()))
+        shifts.append(np.linalg.norm(error[:3, 3]))
+    assert np.mean(turns) < most and np.mean(shifts) < 0.2
+
+
 # ------------------------------------------------------------------------------ conditions
 
 ALL = range(5)
@@ -467,16 +486,18 @@ def test_the_preserved_scale_ignores_the_sky_in_new_runs(first_format):
 # ------------------------------------------------------------------------------ scores
 
 LABELS = {"dense": None, "to 80 m": lambda depth: depth * (depth < 80), "lidar": lidar}
+LABELS |= {"1 %": scattered, "off outlines": off_outlines}
 
 
 @pytest.fixture
 def score(tmp_path):
     """eval.py's scores of Pi3X, for three views with labels of a kind."""
 
-    def score(labels: str, size, grid, *words) -> dict[str, float]:
-        drive = Drive(street.drive(3), size, is_metric=True, scales=(1.0,))
-        drive.write(tmp_path / "my data/drive", range(3), range(3), LABELS[labels], camera=True)
-        words = ["--data", tmp_path / "my data", "--out", tmp_path / "scores.json", *words]
+    def score(labels: str, size, grid, *words, flaw: str = "") -> dict[str, float]:
+        drive = Drive(street.drive(3), size, is_metric=True, scales=(1.0,), flaw=flaw)
+        data = tmp_path / flaw / "my data"
+        drive.write(data / "drive", range(3), range(3), LABELS[labels], camera=True)
+        words = ["--data", data, "--out", tmp_path / "scores.json", *words]
         run("eval", drive.network(grid), *words, "--max_points", 3000)
         scores = json.loads((tmp_path / "scores.json").read_text())["all"]
         print({name: round(value, 4) for name, value in scores.items() if "@" not in name})
@@ -492,7 +513,7 @@ def above(scores: dict[str, float], **limits: float) -> dict[str, float]:
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("labels", LABELS)
+@pytest.mark.parametrize("labels", ["dense", "to 80 m", "lidar"])
 def test_scores_at_the_size_of_the_labels(labels, score):
     scores = score(labels, GRID, GRID)
     names = ["point_error", "acc", "comp", "abs_rel", "log_rmse", "metric_abs_rel"]
@@ -501,13 +522,33 @@ def test_scores_at_the_size_of_the_labels(labels, score):
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("labels", LABELS)
-def test_scores_of_a_network_that_sees_smaller_images(labels, score, tmp_path):
-    """Labels and predictions are then up to half a pixel apart. At a silhouette that pairs a pole
-    with the hills, which must decide neither a fit nor a mean. On the road it leaves 1 % of the
-    depth.
+@pytest.mark.parametrize("labels", ["dense", "lidar", "1 %"])
+def test_an_exact_network_ranks_above_blur_and_missing_poles(labels, score):
+    size = (518, 294) if labels == "1 %" else (224, 126)  # for over 800 labels in a view
+    exact = score(labels, size, size)
+    for flaw, least in (("blur", 7 / size[0]), ("no poles", 0.05)):
+        scores = score(labels, size, size, flaw=flaw)
+        for name in ("abs_rel", "metric_abs_rel", "point_error"):
+            assert exact[name] < 1e-3 and scores[name] > least, (flaw, name)
+
+
+@pytest.mark.expensive
+@pytest.mark.parametrize("labels", ["dense", "lidar", "1 %"])
+def test_every_label_counts_if_the_network_sees_smaller_images(labels, score, tmp_path):
+    """Outlines then leave a floor. With cubic interpolation of the depth its AbsRel is 20 %, and
+    without a limit on the depth the point error of sparse labels is 97 %.
     """
-    scores = score(labels, (384, 216), (224, 126), "--pictures", tmp_path / "pictures")
+    scores = score(labels, (384, 216), (224, 126))
+    count = sum(np.count_nonzero(np.load(it)) for it in tmp_path.glob("my data/drive/depth/*"))
+    assert scores["valid_pixels"] == count and scores["at_edges"] == 0
+    points = 0.06 if labels == "dense" else 0.3
+    assert not above(scores, abs_rel=0.025, metric_abs_rel=0.025, point_error=points)
+
+
+@pytest.mark.expensive
+def test_smaller_images_cost_little_away_from_outlines(score, tmp_path):
+    """Labels and predictions are up to half a pixel apart. On the road that is 1 % of the depth."""
+    scores = score("off outlines", (384, 216), (224, 126), "--pictures", tmp_path / "pictures")
     limits = {"point_error": 0.03, "acc": 0.2, "comp": 0.2, "log_rmse": 0.1}
     assert not above(scores, **limits, abs_rel=0.015, metric_abs_rel=0.015)
     assert min(scores["delta1"], scores["metric_delta1"]) > 0.99

@@ -5,10 +5,14 @@ import io
 import cv2
 import numpy as np
 import pytest
+import street
 import torch
+from runs import ROOT
+from scipy.ndimage import distance_transform_edt
 from scipy.spatial.transform import Rotation
 from tqdm import tqdm
 
+from common.images import read_image
 from pi3.inference.refine import Cameras, Sights, derivatives, errors_of, fit, join_views, move
 from pi3.inference.refine import refine
 from pi3.metrics import relative_pose_errors
@@ -195,3 +199,43 @@ def test_many_views_are_joined_and_the_last_fits_show_progress():
     expected = truth.rotation @ truth.rotation[0].T
     np.testing.assert_allclose(found.rotation @ found.rotation[0].T, expected, atol=1e-4)
     assert "step 1 of at most 30" in shown.getvalue()
+
+
+# Frames of demo/shelf with label-fusion's poses, relative to the first: rotation vector and place
+SHELF = {
+    "00": (0, 0, 0, 0, 0, 0),
+    "02": (-0.0014, 0.4359, -0.0008, -0.1511, 0.0017, 0.034),
+    "06": (-0.1682, 0.6516, 0.056, -0.2154, -0.0618, 0.0789),
+    "08": (-0.1746, 0.2169, 0.019, -0.0764, -0.062, 0.0134),
+    "12": (-0.3444, 0.4322, 0.0762, -0.142, -0.1217, 0.053),
+}
+
+
+@pytest.mark.expensive
+def test_unconfident_pixels_of_a_static_scene_are_matched():
+    """Real photos. The modelled network is confident where its depth is within 2 %, which leaves
+    too few matches. For unconfident pixels that move, see the lorry in test_pi3_exact.py.
+    """
+    folder, rng = ROOT / "demo/shelf", np.random.default_rng(0)
+    u, v = np.meshgrid(np.arange(160) * 2 + 0.5, np.arange(120) * 2 + 0.5)
+    rays = np.dstack([u, v, np.ones_like(u)])
+    rays = rays @ np.linalg.inv(np.loadtxt(folder / "intrinsics.txt")).T
+    local, confidence = [], []
+    for name in SHELF:
+        depth = cv2.imread(str(folder / f"depth/{name}.png"), cv2.IMREAD_UNCHANGED)[::2, ::2] / 1000
+        depth = depth[tuple(distance_transform_edt(depth == 0, return_indices=True)[1])]
+        error = 0.1 * street.smooth(depth.shape, rng)
+        local.append(rays * (depth * np.exp(error))[..., None])
+        confidence.append(np.where(np.abs(error) < 0.02, 3, -6)[..., None])
+    exact = np.array([*SHELF.values()])
+    truth, rough = np.tile(np.eye(4), (2, len(SHELF), 1, 1))
+    for poses, values in ((truth, exact), (rough, rng.normal(exact, 0.04))):
+        poses[:, :3, :3] = Rotation.from_rotvec(values[:, :3]).as_matrix()
+        poses[:, :3, 3] = values[:, 3:]
+    out = {"camera_poses": rough, "local_points": local, "conf": confidence}
+    out["points"] = transform(torch.tensor(rough), torch.tensor(np.array(local))).numpy()
+    out = {name: np.float32(value) for name, value in out.items()}
+    assert 0.1 < (out["conf"] > 0).mean() < 0.3 and min(errors(rough, truth)) > 4
+
+    found = refine([read_image(folder / f"color/{name}.jpg") for name in SHELF], out, warn=None)
+    assert max(errors(found["camera_poses"], truth)) < 3 and found["matched"].all()
