@@ -38,6 +38,10 @@ def is_first_on_machine() -> bool:
     return int(os.environ.get("LOCAL_RANK", 0)) == 0
 
 
+class _NotFound(Failure, FileNotFoundError):
+    """Rank 0 missed a file. A caller that catches that there also catches it on the other ranks."""
+
+
 def first(work: Callable[[], object], on_each_machine: bool = False) -> None:
     """Runs `work` on rank 0, or on one process per machine, without a timeout.
 
@@ -57,6 +61,8 @@ def first(work: Callable[[], object], on_each_machine: bool = False) -> None:
                 work()
         except Exception as error:
             fault = reason_of(error)
+            if isinstance(error, FileNotFoundError):
+                store.set(f"{key}/not found", "yes")
             raise
         finally:
             store.set(key, fault)
@@ -67,4 +73,5 @@ def first(work: Callable[[], object], on_each_machine: bool = False) -> None:
     fault = store.get(key).decode()
     if fault:
         lost = f"rank {rank()} cannot continue without rank 0"
-        raise Failure(f"{lost}, which failed: {fault}")
+        kind = _NotFound if store.check([f"{key}/not found"]) else Failure
+        raise kind(f"{lost}, which failed: {fault}")

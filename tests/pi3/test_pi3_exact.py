@@ -13,7 +13,7 @@ import pycolmap
 import pytest
 import street
 import torch
-from runs import script
+from runs import ROOT, run, script
 from scipy.spatial.transform import Rotation
 from street_files import PALETTE, assert_board_shows, assert_colours_show, degrees, files_in
 from street_files import is_copy, lidar, read_cloud, recognise, record_sheets, relative
@@ -21,7 +21,7 @@ from street_files import off_outlines, scattered, thumbnail, warnings_in
 
 from common.files.video import Mp4Writer
 from common.images import read_image, write_image
-from pi3 import weights
+from pi3 import metrics, weights
 from pi3.inference import chunks, refine, results
 from pi3.model import Pi3, Pi3X
 from pi3.nets.geometry import transform
@@ -553,3 +553,34 @@ def test_smaller_images_cost_little_away_from_outlines(score, tmp_path):
     assert not above(scores, **limits, abs_rel=0.015, metric_abs_rel=0.015)
     assert min(scores["delta1"], scores["metric_delta1"]) > 0.99
     assert files_in(tmp_path / "pictures") == {"drive_depth.png", "drive_map.png"}
+
+
+@pytest.mark.expensive
+@pytest.mark.parametrize("noise", [1, 3])
+def test_rough_rotations_do_not_hide_that_the_lorry_moves(noise, monkeypatch):
+    monkeypatch.setattr("pi3.inference.refine.PIXELS", 384 * 216)
+    monkeypatch.setattr("pi3.inference.refine.TRIALS", 1)
+    drive = Drive(street.drive(4), (384, 216), noise=0.02, lorry=0.9)
+    out = {name: it[0].numpy() for name, it in drive.predict([0, 1, 2, 3], (168, 98)).items()}
+    turns = np.random.default_rng(0).normal(0, np.radians(noise), (4, 3))
+    for pose, turn in zip(out["camera_poses"], turns, strict=True):
+        pose[:3, :3] = pose[:3, :3] @ Rotation.from_rotvec(turn).as_matrix()
+    found = refine.refine(drive.photos(), out, warn=None)["camera_poses"].astype(float)
+    errors = metrics.relative_pose_errors(np.linalg.inv(found), np.linalg.inv(drive.poses))
+    assert metrics.pose_accuracy(*errors)["auc@30"] > 90
+
+
+@pytest.mark.expensive
+def test_two_ranks_find_the_layout_of_a_folder(tmp_path):
+    """The other layouts are tried first, and only rank 0 lists the files."""
+    program = tmp_path / "program.py"
+    program.write_text(
+        f"import sys; sys.path.insert(0, {str(ROOT)!r})\n"
+        "from common import dist\n"
+        "from pi3.readers import find_reader\n"
+        "dist.start()\n"
+        "assert len(find_reader('demo/shelf')) == 1\n"
+        "dist.finish()\n"
+        "print('found it')\n"
+    )
+    assert run(program, ranks=2).count("found it") == 2
