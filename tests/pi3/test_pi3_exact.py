@@ -11,9 +11,10 @@ from unittest import mock
 import numpy as np
 import pycolmap
 import pytest
+import runs
 import street
 import torch
-from runs import ROOT, run, script
+from runs import ROOT, script
 from scipy.spatial.transform import Rotation
 from street_files import PALETTE, assert_board_shows, assert_colours_show, degrees, files_in
 from street_files import is_copy, lidar, read_cloud, recognise, record_sheets, relative
@@ -583,4 +584,4 @@ def test_two_ranks_find_the_layout_of_a_folder(tmp_path):
         "dist.finish()\n"
         "print('found it')\n"
     )
-    assert run(program, ranks=2).count("found it") == 2
+    assert runs.run(program, ranks=2).count("found it") == 2
