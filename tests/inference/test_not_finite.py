@@ -20,6 +20,7 @@ import moge.weights
 import mvdiff.weights
 import pi3.weights
 import stereo.weights
+from stereo.inference.network import predictor
 
 ROOM = invariances.Change(size=(96, 64), focal=(80.0, 80.0))
 NAMES = ("attic", "boiler", "cellar")
@@ -191,6 +192,13 @@ def test_stereo_takes_no_labels_from_a_failed_mirrored_pair(infer, networks, tmp
     networks.fail(3)  # each pair is followed by its mirror image
     check_message(infer("stereo", "--labels", tmp_path / "labels", fails=True))
     assert [bool(files_in(tmp_path / "labels", name)) for name in NAMES] == [True, False, True]
+
+
+def test_the_refinement_of_stereo_does_not_hide_a_partly_failed_network(networks):
+    """`baselines.refine` alone would fill the holes."""
+    networks.fail(0, part="specks")
+    run = predictor(stereo.weights.load_model("small"), iters=1, refined=True)
+    assert np.isnan(run(*frames(6)[:2])).all()
 
 
 @pytest.mark.expensive

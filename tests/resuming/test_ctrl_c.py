@@ -2,6 +2,7 @@
 scripts press it themselves, so that it comes at a known step.
 """
 
+import os
 import re
 import signal
 
@@ -167,6 +168,18 @@ def test_a_press_that_a_wrapper_repeats_still_saves(trainer):
     assert_saved(trainer, trainer.run("run", disturbed=True, code=130))
 
 
+@pytest.fixture
+def with_tabulate(tmp_path) -> dict[str, str]:
+    """An environment with a stand-in for tabulate, which PyTorch imports at exit if it can.
+    Defining a namedtuple then makes Python forget an unhandled KeyboardInterrupt.
+    """
+    site = tmp_path / "site"
+    site.mkdir()
+    code = "import collections\ncollections.namedtuple('Row', 'a')\ntabulate = lambda *_, **__: ''"
+    (site / "tabulate.py").write_text(code)
+    return {"PYTHONPATH": os.pathsep.join(filter(None, [str(site), runs.ENV.get("PYTHONPATH")]))}
+
+
 def dies_of_sigint(*words, **how) -> str:
     """The output of a real Python. Only if that dies of SIGINT does a shell script stop."""
     process = runs.start(*words, **how)
@@ -177,10 +190,11 @@ def dies_of_sigint(*words, **how) -> str:
 
 @pytest.mark.expensive
 @only("pi3")
-def test_after_saving_it_stops_a_shell_script(trainer):
+def test_after_saving_it_stops_a_shell_script(trainer, with_tabulate):
     trainer.define("signal.signal(signal.SIGINT, signal.default_int_handler)")
     trainer.disturb(1, "send(signal.SIGINT)")
-    output = dies_of_sigint(*trainer.words("run"), cwd=trainer.project, DISTURBED="1")
+    words = trainer.words("run")
+    output = dies_of_sigint(*words, cwd=trainer.project, DISTURBED="1", **with_tabulate)
     assert_saved(trainer, output)
 
 
@@ -197,6 +211,22 @@ dist.run(main)
 @pytest.mark.expensive
 def test_inference_stops_a_shell_script_too():
     assert "interrupted: rerun" in dies_of_sigint("-c", runs.QUICK_START + INFERENCE)
+
+
+UNFINISHED = """
+import atexit, sys, threading
+notes = open(sys.argv[1], "w")  # never flushed or closed
+notes.write("script ")
+threading.Thread(target=lambda: (threading.main_thread().join(), notes.write("thread "))).start()
+atexit.register(notes.write, "handler")
+atexit.register(__import__, "tabulate")  # as PyTorch does in a training
+"""
+
+
+@pytest.mark.expensive
+def test_a_users_threads_exit_handlers_and_files_are_completed(with_tabulate, tmp_path):
+    dies_of_sigint("-c", UNFINISHED + INFERENCE, tmp_path / "notes", **with_tabulate)
+    assert (tmp_path / "notes").read_text() == "script thread handler"
 
 
 # ------------------------------------------------------------------------------ torchrun
@@ -255,8 +285,8 @@ def test_plain_before_its_first_save(name, tmp_path, tmp_path_factory):
 
 @pytest.mark.expensive
 @only("moge")
-def test_plain_stops_a_shell_script(name, tmp_path, tmp_path_factory):
+def test_plain_stops_a_shell_script(name, with_tabulate, tmp_path, tmp_path_factory):
     code = PRESS.format(0) + "signal.signal(signal.SIGINT, signal.default_int_handler)\n"
     plain = test_plain.copy_alone(name, tmp_path, code)
     data = test_plain.generated(tmp_path_factory, name)
-    assert "interrupted" in dies_of_sigint(plain, data, tmp_path / "out", "--tiny")
+    assert "interrupted" in dies_of_sigint(plain, data, tmp_path / "out", "--tiny", **with_tabulate)

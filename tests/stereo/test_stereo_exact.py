@@ -13,12 +13,15 @@ import cv2
 import numpy as np
 import pytest
 import runs
+import skimage.data
 import street
 import torch
 import torch.nn.functional as F
 
 from common.draw import HEIGHT, TITLE, colorize
+from stereo import baselines
 from stereo.formats.codes import read_disparity
+from stereo.inference.checks import check_pair
 from stereo.model import FoundationStereo, pad, padding
 
 WIDTH, ROWS = 250, 141  # both sides need padding
@@ -84,15 +87,31 @@ class Facade:
         return with_grain(*(cv2.remap(tile, 1.03 * it, 1.03 * y, **how) for it in columns))
 
 
+class Bricks:
+    """A photograph of a wall, with noise and a synthetic left view. Its bricks are alike but not
+    equal, and its disparities, from 70 to 100 pixels, exceed the range.
+    """
+
+    def disparity(self, is_right=False, size=(412, 512), moved=0) -> np.ndarray:
+        return np.tile(np.float32(70 + 30 * (np.arange(size[1])[:, None] + 0.5) / size[1]), size[0])
+
+    @cached_property
+    def images(self) -> list[np.ndarray]:
+        wall = skimage.data.brick()
+        y, x = np.indices(wall.shape, np.float32)
+        left = cv2.remap(wall, x - self.disparity(size=wall.shape), y, cv2.INTER_CUBIC)
+        return [it[:, 100:, None].repeat(3, -1) for it in with_grain(left, wall, noise=5)]
+
+
 def texture(shape: tuple[int, int], grain: int) -> np.ndarray:
     coarse = np.random.default_rng(1).integers(20, 236, [side // grain for side in shape], np.uint8)
     return cv2.resize(coarse, shape[::-1], interpolation=cv2.INTER_CUBIC)[..., None].repeat(3, -1)
 
 
-def with_grain(*images: np.ndarray) -> list[np.ndarray]:
+def with_grain(*images: np.ndarray, noise: float = 1.5) -> list[np.ndarray]:
     """As of a sensor. No two rows or columns are equal then, so padding can be told."""
     rng = np.random.default_rng(0)
-    return [np.uint8((it + rng.normal(0, 1.5, it.shape)).round().clip(0, 255)) for it in images]
+    return [np.uint8((it + rng.normal(0, noise, it.shape)).round().clip(0, 255)) for it in images]
 
 
 def repeated_borders(image: torch.Tensor) -> tuple[int, ...]:
@@ -284,6 +303,45 @@ def test_refinement_stays_near_the_truth_on_textured_surfaces(infer, tmp_path):
     assert np.median(error) < 0.25 and np.mean(error > 2) < 0.1
 
 
+@pytest.mark.parametrize("hole", [np.nan, np.inf, -np.inf])
+def test_refinement_fills_holes_but_not_an_empty_map(hole):
+    true = STREET.disparity()
+    holes = np.random.default_rng(0).random(true.shape) < 0.02
+    error = np.abs(baselines.refine(*STREET.images, np.where(holes, hole, true)) - true)
+    assert np.isfinite(error).all() and np.median(error[holes & ~VIEW.sky]) < 0.25
+    assert np.isnan(baselines.refine(*STREET.images, np.full_like(true, hole))).all()
+
+
+# ------------------------------------------------------------------------------ negative values
+
+
+@pytest.mark.expensive
+@pytest.mark.parametrize("baseline", [0.03, 0.1])
+def test_swapped_views_are_named_although_the_horizon_has_no_disparity(baseline):
+    left, right = with_grain(*(it.image for it in street.pair(400, 225, baseline)[:2]))
+    assert not check_pair(left, right)
+    (warning,) = check_pair(right, left)
+    assert "swapped" in warning
+
+
+@pytest.mark.parametrize("doffs", [8, 13, 24])  # at 24, only the crate's disparity is positive
+def test_converging_cameras_are_told_a_sufficient_offset(doffs):
+    (warning,) = check_pair(*Street(doffs).images)
+    assert doffs <= int(warning.rpartition("--x_offset ")[2]) <= 1.25 * doffs + 2
+
+
+@pytest.mark.expensive
+@pytest.mark.parametrize("refine", ["--no-refine", "--refine"])
+def test_negative_disparities_get_no_labels(refine, infer, tmp_path):
+    """Raised to 0 in both views, they would agree as the sky does."""
+    scene = Street(doffs=4)
+    infer(refine, "--labels", tmp_path / "labels", scene=scene)
+    true, has_label = scene.disparity(), read_labels(tmp_path / "labels") > 0
+    assert (true < -1).mean() > 0.3 and has_label[true < -1].mean() == 0
+    assert has_label[street.inner(VIEW.moving, 3)].mean() > 0.95
+    assert read_map(tmp_path / "out").min() == 0
+
+
 # ------------------------------------------------------------------------------ other scales
 
 
@@ -329,6 +387,13 @@ def test_a_repeating_facade_runs_at_full_size_without_a_warning(tile, infer, net
     said = infer("--get_pc", 0, scene=Facade(tile))
     assert not warnings_in(said) and network.widths == [Facade.size[0]], said
     np.testing.assert_allclose(read_map(tmp_path / "out"), Facade(tile).disparity(), atol=1e-4)
+
+
+@pytest.mark.expensive
+def test_a_noisy_brick_wall_is_scaled_into_the_range(infer, tmp_path):
+    said = infer("--get_pc", 0, scene=Bricks())
+    assert np.abs(read_map(tmp_path / "out") - Bricks().disparity()).mean() < 0.1
+    assert not warnings_in(said)
 
 
 @pytest.mark.expensive

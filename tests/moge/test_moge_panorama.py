@@ -1,0 +1,79 @@
+"""The scale and the memory of merged panoramas. Their depth edges are in test_moge_exact.py too."""
+
+import tracemalloc
+
+import numpy as np
+import pytest
+import street
+
+from moge.nets import panorama
+
+CAMERAS = panorama.panorama_cameras()[0]
+
+
+def room(rays: np.ndarray) -> np.ndarray:
+    """The distance to the walls, in lengths of the rays (..., 3), with z up."""
+    return 1 / np.max(np.abs(rays) / np.float32([3, 2.5, 1.4]), -1)
+
+
+def outdoors(rays: np.ndarray) -> np.ndarray:
+    return street.cast(rays, street.turned(np.eye(3))).depth
+
+
+class Network:
+    """Predicts the views of a scene in turn, exactly but for `factors`, {view: its scale}."""
+
+    def __init__(self, scene, factors=None):
+        self.scene = scene
+        self.factors = factors or {}
+        self.views = enumerate(CAMERAS)
+
+    def infer_image(self, image, **_):
+        number, rotation = next(self.views)
+        rays = street.pinhole(*image.shape[:2], focal=0.5)
+        depth = self.factors.get(number, 1) * self.scene(rays @ rotation)
+        mask = np.isfinite(depth)
+        return {"points": rays * street.garbage(depth, ~mask, 30)[..., None], "mask": mask}
+
+
+def infer(network: Network, width: int, view_size: int) -> dict[str, np.ndarray]:
+    return panorama.infer_panorama(network, np.zeros((width // 2, width, 3), np.uint8), view_size)
+
+
+@pytest.mark.parametrize(
+    "factors", [{0: 3}, dict.fromkeys(range(4), 0.5)], ids=["ceiling", "ceiling and floor"]
+)
+def test_a_few_views_with_a_wrong_scale_change_no_distance(factors):
+    found = infer(Network(room, factors), 128, 64)["distance"]
+    ratio = found / room(panorama.panorama_directions(128, 64))
+    assert np.median(ratio) == pytest.approx(1, abs=0.002)
+    assert np.abs(ratio - 1).max() < 0.02
+
+
+def test_a_panorama_of_nothing_but_sky():
+    out = infer(Network(lambda rays: np.inf * room(rays)), 64, 16)
+    assert not out["mask"].any() and np.isposinf(out["distance"]).all()
+
+
+def test_a_large_panorama_needs_little_more_memory_than_its_result(monkeypatch):
+    """A tenth of 7,680 pixels, and of the limit. Merging at full size needs 19 times the result."""
+    monkeypatch.setattr(panorama, "MERGE_WIDTH", panorama.MERGE_WIDTH // 10)
+    tracemalloc.start()
+    try:
+        out = infer(Network(room), 768, 52)
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak / sum(it.nbytes for it in out.values()) < 5
+    true = room(panorama.panorama_directions(768, 384))
+    assert np.abs(out["distance"] / true - 1).mean() < 0.002
+
+
+@pytest.mark.expensive
+def test_enlarging_a_panorama_puts_no_points_between_surfaces(monkeypatch):
+    monkeypatch.setattr(panorama, "MERGE_WIDTH", 480)
+    view, out = street.panorama(960), infer(Network(outdoors), 960, 192)
+    assert not out["mask"][street.inner(view.sky, 3)].any()
+    assert out["mask"][street.inner(~view.sky, 3)].all()
+    above = np.s_[:236]  # the rows without road
+    assert street.floating(out["distance"][above], view.depth[above], reach=3).sum() == 0
