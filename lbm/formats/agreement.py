@@ -222,7 +222,8 @@ def odd_places(clip: Clip) -> str:
     if len(seen) < 8:
         return ""
     begin = tracks[0][visible[0]]
-    if len(begin) > 1 and (begin == begin[0]).all() and (seen != begin[0]).any():
+    later = seen if np.ptp(tracks[0], axis=0).any() else tracks  # `convert` hides negative ones
+    if len(begin) > 1 and (begin == begin[0]).all() and (later != begin[0]).any():
         return "the positions are relative to the first frame, where all points coincide"
     # A place that several points share stands for hidden ones
     points = np.nonzero(visible)[1]
