@@ -4,6 +4,7 @@ In YAML and JSON, each mapping is a section. In other text formats (KITTI, Middl
 RealSense), a new section starts at a title or at a repeated key.
 """
 
+import math
 import re
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
@@ -19,6 +20,10 @@ NAMES |= {"imagewidth": "width", "imageheight": "height", "b": "baseline", "base
 NAMES |= {"projectionmatrix": "p", "intrinsics": "k", "cameramatrix": "k"}
 NAMES |= dict.fromkeys(("d", "coeffs", "distcoeffs", "distortioncoefficients"), "distortion")
 NAMES |= dict.fromkeys(("srect02", "imagesize", "resolution"), "size")
+NAMES |= {"kc": "distortion", "distortioncoeffs": "distortion"}
+# Names that may be written as two words
+_JOINED = ("focallength", "principalpoint", "radialdistortion", "tangentialdistortion")
+_OTHER_PREFIX = re.compile("depth|board|pattern|target|viewer", re.I)  # of keys such as Depth.width
 # {suffix of a section heading in a ZED calibration file: (width, height)}
 ZED = {
     "2K": (2208, 1242),
@@ -49,8 +54,17 @@ def sections_in(text: str) -> list[Section]:
     with suppress(RecursionError):
         sections = [it for node in _documents(text) for it in sections_below(node, "", set())]
         if any(section.fields for section in sections):
-            return sections
-    return sections_of(fields_of(text))
+            return list(map(_without_unset, sections))
+    text = re.sub(r"(?im)(\bfx\W+?|^)(#?N/A|none|unknown)\b", r"\1nan", text)
+    return list(map(_without_unset, sections_of(fields_of(text))))
+
+
+def _without_unset(section: Section) -> Section:
+    """Drops an fx that is no number if the section has a matrix too."""
+    fields = section.fields
+    if math.isnan(fields.get("fx", [0])[0]) and any(len(fields.get(it, [])) > 3 for it in "kp"):
+        del fields["fx"]
+    return section
 
 
 def entries_in(text: str) -> list[tuple[str | None, str]]:
@@ -115,19 +129,41 @@ def sections_below(node: yaml.Node, name: str, seen: set[int]) -> list[Section]:
         return inner
     own = [Section(name, {})]
     inner = []
+    prefixed = _prefixed_sections([str(key.value) for key, _ in node.value], name)
     for key_node, value in node.value:
         title = str(key_node.value)
         key = key_of(title)
         numbers = numbers_below(value)
-        if numbers:
-            if key in own[-1].fields:  # Camera1.fx, Camera2.fx
+        if key == "fx" and isinstance(value, yaml.ScalarNode):
+            numbers = numbers or [math.nan]  # so that it is refused by its name
+        if numbers and (part := prefixed.get(title.rpartition(".")[0])):
+            part.fields[key] = numbers
+        elif numbers:
+            if key in own[-1].fields:  # a flat list of cameras
                 own.append(Section(f"{name} {title.rpartition('.')[0]}".strip(), {}))
             own[-1].fields[key] = numbers
         elif not isinstance(value, yaml.ScalarNode):
             inner += sections_below(value, f"{name} {title}".strip(), seen)
         elif DESCRIBING.search(key):
             own[-1] = own[-1]._replace(name=f"{own[-1].name} {value.value}".strip())
-    return own + inner
+    parts = [*prefixed.values(), *inner]
+    size = {key: it for key, it in own[0].fields.items() if key in ("width", "height", "size")}
+    if size and parts and own[0].name != name:  # its longer name no longer encloses theirs
+        own.append(Section(name, size))
+    return own + parts
+
+
+def _prefixed_sections(titles: list[str], name: str) -> dict[str, Section]:
+    """Returns an empty section for each prefix that needs its own, as in Camera1.fx and Camera2.fx.
+
+    The keys of other prefixes, such as Camera.width and Stereo.b, describe all of these cameras.
+    """
+    prefixes = {title: title.rpartition(".")[0] for title in titles if "." in title[1:]}
+    cameras = {prefix for title, prefix in prefixes.items() if key_of(title) in ("fx", "k", "p")}
+    own = {it for it in prefixes.values() if _OTHER_PREFIX.search(it)} - cameras
+    own |= cameras if len(cameras) > 1 else set()
+    sides = {"Camera1": " left"} if "Camera2" in cameras else {}  # ORB-SLAM3
+    return {it: Section(f"{name} {it}{sides.get(it, '')}".strip(), {}) for it in sorted(own)}
 
 
 def numbers_below(node: yaml.Node, depth: int = 3) -> list[float]:
@@ -157,7 +193,8 @@ def key_of(name: str) -> str:
     """
     words = [word for word in name.lower().rpartition(".")[2].split() if not UNIT.fullmatch(word)]
     key = " ".join(re.sub(r"[\W_]", "", word) for word in words)
-    return NAMES.get(key, key or "k")
+    joined = key.replace(" ", "")
+    return joined if joined in _JOINED else NAMES.get(joined, key or "k")
 
 
 def named_size(section: Section) -> tuple[int, int] | None:
@@ -185,6 +222,7 @@ def by_name(cameras: list[Section], name: str) -> list[Section]:
     """
     same = [camera for camera in cameras if camera.name.lower() == name.lower()]
     similar = [camera for camera in cameras if name.lower() in camera.name.lower()]
+    similar = similar or [it for i, it in enumerate(cameras) if name == f"number {i + 1}"]
     if not similar:
         raise ValueError(f"camera '{name}' not found; available: {listed(cameras)}")
     return same or similar

@@ -11,7 +11,9 @@ from . import storage
 from .cached import until_changed
 from .calibration import NAMES, Section, ambiguous, by_name, by_size, is_left
 from .calibration import named_size, numbered, sections_in
-from .cells import matrix_of, read_numbers
+from .camera_names import SIZE_KEYS, check_focal, encloses, read_by_position, with_size
+from .camera_names import with_standard_names
+from .cells import matrix_of
 from .disk import blame, tell_once
 from .images import image_size
 from .lenses import check_lens
@@ -24,6 +26,7 @@ SCALARS = ("fx", "fy", "cx", "cy", *COEFFICIENTS, "width", "height", "depthscale
 WORDS = r"colou?r|rgb|depth(?!scale)|infrared|left|right|(?<=^[fc][xy])(d|ir)$|(?<=^[kp]\d)d$"
 OF_DEPTH = re.compile(r"depth|infra|\btof\b|\b(d|ir)\b")  # matches the name of a depth sensor
 OF_COLOUR = re.compile("colou?r|rgb")
+_NOT_OF_IMAGE = re.compile("sensor|board|pattern|target|grid|square|marker|preview|window|display")
 FISHEYE = re.compile(r"equidistant|fisheye|kannala|\b(omni|equi|ds|eucm)\b", re.IGNORECASE)
 
 
@@ -76,14 +79,16 @@ def read_camera(path: str | Path, image: Path | None = None, name: str | None = 
 
 @until_changed
 def _parse(path: str | Path) -> tuple[str, list[Section], list[Section], str]:
-    """Returns a calibration file's (text, sections, cameras, fisheye warning or "")."""
+    """Returns a calibration file's (text, sections, cameras, warning or "")."""
     text = storage.read_text(path)
     with blame(path):
         sections = sections_in(text) if re.search("[a-df-z]", text, re.IGNORECASE) else []
         cameras = cameras_in(sections)
         warning = check_lens(text, sections, cameras)
-    if not cameras:
-        cameras = [Section("", {"k": read_numbers(path, COUNTS).tolist()})]
+        if not cameras:
+            numbers, unknown = read_by_position(path, COUNTS)
+            cameras = [Section("", {"k": numbers})]
+            warning = "; ".join(filter(None, [warning, unknown]))
     return text, sections, cameras, warning
 
 
@@ -126,7 +131,8 @@ def matrix_key(camera: Section) -> tuple:
     numbers = camera.fields.get("k", [])
     if len(numbers) == 12:  # P: drop its last column, the translation
         numbers = np.reshape(numbers, (3, 4))[:, :3].ravel().tolist()
-    others = [camera.fields.get(key, []) for key in ("fx", "fy", "cx", "cy", "distortion")]
+    keys = ("fx", "fy", "cx", "cy", "distortion", "radial", "tangential")
+    others = [camera.fields.get(key, []) for key in keys]
     return tuple(number for part in [numbers, *others] for number in part if number)
 
 
@@ -135,8 +141,10 @@ def matrix_key(camera: Section) -> tuple:
 
 def cameras_in(sections: list[Section]) -> list[Section]:
     """Returns one section per camera, with the standard keys SCALARS, "k", "distortion", "size"."""
-    parts = [part for section in sections for part in split_by_camera(section)]
     is_camera = lambda part: not {"fx", "k", "p"}.isdisjoint(part.fields)
+    has_camera = any(is_camera(part) for it in sections for part in split_by_camera(it))
+    sections = with_standard_names(sections, has_camera)
+    parts = [part for section in sections for part in split_by_camera(section)]
     if not any(map(is_camera, parts)):  # last resort: accept fx fy cx cy under any key
         for part in parts:
             if "four" in part.fields:
@@ -149,8 +157,9 @@ def cameras_in(sections: list[Section]) -> list[Section]:
         around = [part for part in others if belongs_to(part, camera, len(found))]
         around.sort(key=lambda part: -len(part.name))
         fields = {}
-        for part in reversed([camera, *around]):
-            fields |= part.fields
+        for part in reversed(around):
+            fields |= {key: it for key, it in part.fields.items() if key not in SIZE_KEYS}
+        fields = with_size(Section(camera.name, fields | camera.fields), around).fields
         if "k" in fields or "fx" in fields:
             cameras.append(Section(name, fields))
         if any(fields.get("p", [])):
@@ -171,7 +180,7 @@ def belongs_to(part: Section, camera: Section, cameras: int) -> bool:
     if re.search(r"\broi\b", part.name) or (is_of_depth(part) and not is_of_depth(camera)):
         return False
     parent = camera.name.rpartition(" ")[0]
-    is_around = f"{camera.name} ".startswith(f"{part.name} ".lstrip())
+    is_around = encloses(part, camera)
     is_inside = part.name.startswith(f"{camera.name} ")
     is_beside = bool(parent) and part.name.startswith(f"{parent} ")
     return cameras == 1 or is_around or is_inside or is_beside
@@ -188,7 +197,9 @@ def split_by_camera(section: Section) -> list[Section]:
         label = tag[0] if tag else ""
         if role == "k" and role in parts.get(label, {}):  # a second matrix: label it by its key
             label = key
-        if role:
+        if role and NAMES.get(rest, rest) == role:  # `width` wins over `new_width`
+            parts.setdefault(label, {})[role] = numbers
+        elif role:
             parts.setdefault(label, {}).setdefault(role, numbers)
     return [Section(f"{section.name} {label}".strip(), fields) for label, fields in parts.items()]
 
@@ -198,15 +209,17 @@ def role_of(key: str, numbers: list[float]) -> str | None:
 
     It is inferred from their name, `key`, and from their count and values.
     """
+    if part := re.fullmatch("(?:dist.*)?(radial|tangential)(?:distortion|dist)?(?:coef.*)?", key):
+        return part[1]
     if len(numbers) == 1:
         key = {"mx": "cx", "my": "cy"}.get(key, key)  # ScanNet
-        key = re.sub(".*(width|height)$", r"\1", key) if "sensor" not in key else key
+        key = re.sub(".*(width|height)$", r"\1", key) if not _NOT_OF_IMAGE.search(key) else key
         return key if key in SCALARS else None
     if key.partition(" ")[0] in SCALARS[:4]:  # a scalar with an extra value, such as its error
         return key.partition(" ")[0]
     if is_matrix(numbers):
         return "p" if len(numbers) == 12 or re.search("new|optimal|rect", key) else "k"
-    if "dist" in key:
+    if re.search("dist(?!ance)", key):
         return "distortion"
     if len(numbers) == 2:
         return {"s": "size", "size": "size", "srect": "srect"}.get(key)
@@ -227,6 +240,7 @@ def is_matrix(numbers: Sequence[float]) -> bool:
 def camera_of(section: Section, path: str | Path) -> Camera:
     """Builds a Camera from a section of `cameras_in`. Raises ValueError if it is invalid."""
     fields = section.fields
+    check_focal(fields)
     distortion = [fields.get(name, [0])[0] for name in COEFFICIENTS]
     numbers = np.array(fields.get("k", []))
     if "fx" in fields:
@@ -255,7 +269,7 @@ def camera_of(section: Section, path: str | Path) -> Camera:
         usual = "the usual value is the image centre, (width - 1) / 2 and (height - 1) / 2"
         raise ValueError(f"cx and cy are 0, so the principal point was never set: {usual}")
     if not any(distortion):
-        distortion = fields.get("distortion", [0])
+        distortion = fields.get("distortion") or _joined_distortion(fields)
     if any(distortion):
         if FISHEYE.search(section.name):  # judged by the section's name alone
             remedy = "undistort the images first, and use the undistorted intrinsics"
@@ -265,3 +279,16 @@ def camera_of(section: Section, path: str | Path) -> Camera:
     scale = fields.get("depthscale", [0])[0]
     size = named_size(Section(section.name, fields))
     return Camera(K, np.array(distortion, float), size, float(scale) if scale > 0 else None)
+
+
+def _joined_distortion(fields: dict[str, list[float]]) -> list[float]:
+    """Returns OpenCV's k1 k2 p1 p2 k3 ... from a radial and a tangential list; [0] without them."""
+    radial = fields.get("radial", [0])
+    if "tangential" not in fields and len(radial) not in (3, 6):  # in OpenCV's order already
+        return radial
+    return [*[*radial, 0][:2], *[*fields.get("tangential", []), 0, 0][:2], *radial[2:]]
+
+
+# ------------------------------------------------------------------------------ released names
+
+from .cells import read_numbers  # noqa: F401

@@ -3,6 +3,7 @@
 import io
 import math
 import re
+from collections import Counter, defaultdict
 from contextlib import suppress
 from pathlib import Path
 
@@ -35,7 +36,23 @@ def list_depths(folder: str | Path) -> dict[str, Path]:
     found = {path.stem: path for path in files}
     if len(found) < len(files):
         tell_once(f"{folder}: depth maps exist in several formats; using the {kinds[-1]} files")
-    return found
+    return _without_previews(found)
+
+
+def _without_previews(files: dict[str, Path]) -> dict[str, Path]:
+    """Leaves out series such as *_vis.png that hold no depth, if others have the same numbers."""
+    if len({stem.strip("0123456789.") for stem in files}) < 2:
+        return files
+    numbers = Counter(re.sub(r"\D", "", stem) for stem in files)
+    series = defaultdict(list)
+    for stem, path in files.items():
+        if (digits := re.sub(r"\D", "", stem)) and numbers[digits] > 1:
+            series[re.sub(r"\d+", "*", path.name)].append(path)
+    if not 1 < len(series) < 9:  # more are names of scenes, not kinds of files
+        return files
+    unreadable = [paths for paths in series.values() if not some_stored(paths)]
+    previews = set().union(*unreadable) if len(unreadable) < len(series) else set()
+    return {stem: path for stem, path in files.items() if path not in previews}
 
 
 def read_depth(path: str | Path) -> np.ndarray:

@@ -111,11 +111,10 @@ def read_cells(path: str | Path, names: Sequence[str] = ()) -> tuple[list[str], 
         for cells in rows.values():
             cells[-1:] = filter(None, cells[-1:])
     width = Counter(map(len, numeric)).most_common(1)[0][0]
-    comment = re.match(r"(?:\s*#.*\n)*\s*#(.*)", text)  # the last comment line above the table
-    titles = re.split(r"[\s,;]+", re.sub(r"\[.*?\]", "", comment[1]).strip()) if comment else []
+    commented = _commented_titles(text, width)
     wanted = "|".join(SYNONYMS.get(name, name).replace(" ", "") for name in names) or ".*"
-    if len(titles) != width or not any(re.fullmatch(wanted, plain(title)) for title in titles):
-        titles = []
+    fits = len(commented) == width and any(re.fullmatch(wanted, plain(it)) for it in commented)
+    titles = commented if fits else []
     for line, cells in list(rows.items()):
         count = sum(map(is_number, cells))
         is_heading = not any(cells[1:]) and not is_number(cells[0])  # Points of clip 3,,
@@ -128,7 +127,30 @@ def read_cells(path: str | Path, names: Sequence[str] = ()) -> tuple[list[str], 
     for line, cells in rows.items():
         if len(cells) != width:
             raise ValueError(f"{path}, line {line}: expected {width} cells, got {len(cells)}")
+    if names and not titles:
+        _check_order(path, commented, names, width)
     return list(map(plain, titles)), rows
+
+
+def _commented_titles(text: str, width: int) -> list[str]:
+    """Returns the words of the last comment line above a table, without units."""
+    comment = re.match(r"(?:\s*#.*\n)*\s*#(.*)", text)
+    if not comment:
+        return []
+    line = re.sub(r"\[.*?\]", "", comment[1])
+    without_units = re.sub(r"\([^(),]*\)", "", line)
+    choices = [re.split(r"[\s,;]+", it.strip()) for it in (without_units, line)]
+    return next((titles for titles in choices if len(titles) == width), choices[0])
+
+
+def _check_order(path: str | Path, words: list[str], names: Sequence[str], width: int) -> None:
+    """Raises ValueError if an unusable header in a comment lists the columns in another order."""
+    patterns = [SYNONYMS.get(name, name).replace(" ", "") for name in names]
+    found = [i for word in words for i, it in enumerate(patterns) if re.fullmatch(it, plain(word))]
+    is_header = len(found) == len(set(found)) >= len(names) - 1 and len(words) <= width + 3
+    if is_header and found != sorted(found):
+        fault = f"the header has {len(words)} names for {width} columns"
+        raise ValueError(f"{path}: {fault}: give each column a name of one word")
 
 
 def plain(title: str) -> str:

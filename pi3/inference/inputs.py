@@ -8,10 +8,11 @@ from pathlib import Path
 import numpy as np
 
 from common.files.cells import read_numbers
-from common.files.depth import in_metres, list_depths, read_depth
+from common.files.depth import check_scale, in_metres, list_depths, read_depth
+from common.files.disk import blame
 from common.files.faults import noting
 from common.files.frames import list_frames
-from common.files.images import IMAGES, image_size, read_visible
+from common.files.images import IMAGES, image_size, read_visible, shown_size
 from common.files.pairing import pair_with
 from common.files.photographs import has_aspect, list_photographs, result_names
 from common.files.tables import read_pose
@@ -155,7 +156,12 @@ def read_conditions(
                 remedy = "`tools/data.py convert` undistorts the sequence: use its images"
                 raise ValueError(f"{folder}: the camera has lens distortion: {remedy}")
         if depth_file:
-            depth = in_metres(read_depth(depth_file), (camera and camera.depth_scale) or 1000.0)
+            stored = read_depth(depth_file)
+            scale = (camera and camera.depth_scale) or 1000.0
+            if stored.dtype.kind != "f":
+                with blame(folder):
+                    check_scale(scale)
+            depth = in_metres(stored, scale)
             if not has_aspect(depth, shape[1::-1]):
                 remedy = "align the depth with the colour camera first"
                 raise ValueError(f"{depth_file}: aspect ratio differs from its image: {remedy}")
@@ -163,9 +169,13 @@ def read_conditions(
             # If the camera stores no image size, use that of the sequence's image. Without one, use
             # the input or depth size whose centre is closest to the principal point
             sizes = [shape[1::-1], *([] if depth is None else [depth.shape[::-1]])]
+            if photo:  # as stored, or upright
+                sizes = [image_size(photo), shown_size(photo) or image_size(photo)]
             off_centre = np.abs(2 * camera.K[:2, 2] / np.array(sizes) - 1).max(1)
-            made_for = image_size(photo) if photo else sizes[off_centre.argmin()]
-            width, height = camera.size or made_for
+            width, height = camera.size or sizes[off_centre.argmin()]
+            if photo and sizes[0] != sizes[1] and (width - height) * (shape[1] - shape[0]) < 0:
+                remedy = "remove its EXIF orientation, or give the upright image's camera"
+                raise ValueError(f"{photo}: the image is rotated, but its camera is not: {remedy}")
             K = scale_intrinsics(camera.K, shape[1] / width, shape[0] / height)
         # A non-finite pose means that tracking was lost
         if pose_file and np.isfinite(read_numbers(pose_file, (12, 16))).all():

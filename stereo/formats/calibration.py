@@ -4,10 +4,11 @@ A text file holds either the nine numbers of K (or fx fy cx cy) followed by the 
 or named values in the format of KITTI, Middlebury (baseline in millimetres), ROS, OpenCV, ORB-SLAM,
 ZED or RealSense. A JSON file holds the same named values. If a file has several matrices, the
 rectified projection matrix P is used. If it has several cameras, the one that matches the image
-size is used.
+size is used. A baseline or an image size in another section is taken from the nearest one.
 """
 
 import json
+import re
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -17,10 +18,12 @@ import numpy as np
 
 from common.files import storage
 from common.files.cached import until_changed
-from common.files.calibration import Section, ambiguous, by_name, is_left
+from common.files.calibration import Section, ambiguous, by_name, is_left, key_of
 from common.files.calibration import named_size, numbered, sections_in
-from common.files.cameras import normalised, pinhole, scale_camera
-from common.files.cells import is_number, matrix_of, read_numbers
+from common.files.camera_names import check_focal, encloses, read_by_position, shared_words
+from common.files.camera_names import with_size, with_standard_names
+from common.files.cameras import is_matrix, is_of_depth, normalised, pinhole, scale_camera
+from common.files.cells import is_number, matrix_of
 from common.files.lenses import check_lens
 from common.runtime.words import plural
 
@@ -30,6 +33,10 @@ FORMS = (
     "expected the nine numbers of K and the baseline in metres, a calib.txt of Middlebury or "
     "KITTI, or a JSON file with fx and baseline"
 )
+# Words in a section's name that tell the parts of one rig apart, and not two rigs
+_PART = re.compile(r"left|right|cam(era)?s?|(un)?rect.*|raw|(in|ex)trinsics?|stereo|projections?")
+_UNIT = r"(?:cm|mm|in|inch|inches|ft)\b"
+_OTHER_UNIT = rf"(?i)\bbaseline\W*?(?:{_UNIT}\W*?([\d.,]*\d)|([\d.,]*\d)[ (\[]*{_UNIT}(?! m))"
 # K, doffs, the baseline in metres, the calibrated image size, and a warning about the lens
 _Entry = tuple[np.ndarray, float, float, tuple[int, int] | None, str]
 
@@ -55,7 +62,10 @@ def read_camera(
     camera: the name of the left camera, if the file has several cameras for this size.
     """
     path = Path(path).expanduser()
-    entry = name if name in _read_file(path)[1] else ""
+    keys = _read_file(path)[1].keys()
+    entry = next((name + it for it in ("", ".png", ".jpg", ".jpeg") if name + it in keys), "")
+    if "left" in entry.lower() and entry.lower().replace("left", "right") in map(str.lower, keys):
+        entry = ""  # the two cameras of a rig
     wanted = made_for or size
     parsed = _entry_or_fault(path, entry, wanted and tuple(wanted), baseline, camera)
     if isinstance(parsed, str):
@@ -126,20 +136,28 @@ def _read_entry(
             content = content or json.loads(text, object_hook=without_words)
             text = json.dumps(content.get(entry, content), indent=0)
         sections = sections_in(text)
+        sections = with_standard_names(sections, any(map(has_camera, sections)))
+        sections = list(map(_with_projection, sections))
     with storage.blame(path):
         _check_lenses(original, entry, sections)
+    unknown = ""
     with storage.blame(path, f"not a calibration file; {FORMS}"):
         if not any(map(has_camera, sections)):
-            sections.append(Section("", {"k": read_numbers(path, (5, 10)).tolist()}))
-        cameras = choose(sections, size, camera)
-    with storage.blame(path):
-        warning = _check_lenses(original, entry, sections, cameras[0])
-    with storage.blame(path, f"not a calibration file; {FORMS}"):
+            numbers, unknown = read_by_position(path, (5, 10))
+            sections.append(Section("", {"k": numbers}))
+        cameras = _left_cameras(choose(sections, size, camera))
         K, doffs = camera_of(cameras[0])
-        focal_lengths = {round(camera_of(each)[0][0, 0], 2) for each in cameras}
-        metres = baseline or next(filter(None, map(baseline_of, [cameras[0], *sections])), 0.0)
-    if len(focal_lengths) > 1 and not is_left(cameras[0]):
-        raise ValueError(f"{path}: {ambiguous(cameras)}")
+        matrices = [camera_of(each)[0] for each in cameras]
+        baselines = list(filter(baseline_of, sections))
+    with storage.blame(path):
+        check_focal(cameras[0].fields)
+        warning = _check_lenses(original, entry, sections, cameras[0])
+        if not all(np.allclose(K, other, 0, 0.01, equal_nan=True) for other in matrices):
+            raise ValueError(ambiguous(cameras))
+        if camera:
+            baselines = [it for it in baselines if not _is_other_rig(it, cameras[0], sections)]
+        metres = baseline or _baseline_for(cameras, baselines, text)
+    doffs = doffs or _doffs_for(cameras[0], K, sections)
     if not metres and any(any(section.fields.get("p", [])[7:8]) for section in sections):
         remedy = "rotate both images by 90 degrees, and pass the calibration of the rotated images"
         raise ValueError(f"{path}: P has a vertical baseline: {remedy}")
@@ -152,13 +170,16 @@ def _read_entry(
         raise ValueError(f"{path}: the sign of P[0, 3] is positive, but {rule}: {remedy}")
     if not min(K[0, 0], K[1, 1], metres) > 0:
         raise ValueError(f"{path}: fx, fy and the baseline must be positive")
-    return K, doffs, metres, named_size(cameras[0]), warning
+    if not (min(K[0, 0], K[1, 1]) >= 10 and np.isfinite([K[0, 0], K[1, 1], metres]).all()):
+        remedy = "they must be finite and in pixels, not normalised or in millimetres"
+        raise ValueError(f"{path}: fx is {K[0, 0]:g} and fy {K[1, 1]:g}: {remedy}")
+    return K, doffs, metres, named_size(cameras[0]), "; ".join(filter(None, [warning, unknown]))
 
 
 def without_words(content: dict[str, Any]) -> dict[str, Any]:
-    """Returns the entries of a JSON object whose values are numbers, lists or objects."""
-    held = lambda value: isinstance(value, dict | list) or is_number(str(value))
-    return {key: value for key, value in content.items() if held(value)}
+    """Returns the entries of a JSON object whose values are numbers, lists or objects, and fx."""
+    held = lambda value: isinstance(value, dict | list) or is_number(str(value).removesuffix("px"))
+    return {key: value for key, value in content.items() if held(value) or key_of(key) == "fx"}
 
 
 def choose(
@@ -169,11 +190,16 @@ def choose(
     If none matches and all cameras have the same image size, returns them all. If none matches and
     their sizes differ, raises ValueError.
     """
-    found = numbered([section for section in sections if has_camera(section)])
+    others = [section for section in sections if not has_camera(section) and named_size(section)]
+    # An outer size may be that of both views side by side
+    found = numbered([with_size(it, others, slack=0.3) for it in sections if has_camera(it)])
     if not found:
         raise ValueError("neither K nor fx found")
+    rectified = list(filter(_has_projection, found))
     if name:
         found = by_name(found, name)
+    found = [each for section in found for each in _rectified(section, rectified)]
+    found = [it for it in found if is_left(it) and not named_size(it)] or found
     fitting = [section for section in found if named_size(section) == size]
     sizes = dict.fromkeys(map(named_size, found))
     if len(sizes) > 1 and not fitting:
@@ -181,6 +207,94 @@ def choose(
         remedy = "choose one with --intrinsics_size"
         raise ValueError(f"it contains calibrations for several image sizes ({known}): {remedy}")
     return sorted(fitting or found, key=is_left, reverse=True)
+
+
+def _rig_of(section: Section) -> list[str]:
+    """The words of a section's name that say which rig it belongs to."""
+    words = re.findall(r"[a-z]+", re.sub(r"^number \d+$", "", section.name.lower()))
+    return [word for word in words if not _PART.fullmatch(word)]
+
+
+def _nearest(camera: Section, sections: list[Section]) -> list[Section]:
+    """Those sections that are nearest to `camera` in the file's tree; its own rig's first."""
+    rig = _rig_of(camera)
+    ranks = [
+        (shared_words(it, camera), encloses(it, camera), _rig_of(it) == rig) for it in sections
+    ]
+    best = max(ranks, default=None)
+    return [it for it, rank in zip(sections, ranks, strict=True) if rank == best]
+
+
+def _rectified(camera: Section, rectified: list[Section]) -> list[Section]:
+    """The sections with the P of the camera's own pair, if it has none itself; else the camera."""
+    if _has_projection(camera):
+        return [camera]
+    own = [it for it in rectified if _rig_of(it) == _rig_of(camera)]
+    own = _nearest(camera, [it for it in own if _pairs_in(it) or is_left(it)])
+    side = " left" if is_left(camera) else ""
+    own = [with_size(it, [camera._replace(name=it.name)], slack=0.3) for it in own]
+    return [it if is_left(it) else it._replace(name=it.name + side) for it in own] or [camera]
+
+
+def _left_cameras(cameras: list[Section]) -> list[Section]:
+    """Those cameras that may be the left one, by their names or the translation in their P."""
+    cameras = list(filter(is_left, cameras)) or cameras
+    if len({round(camera_of(each)[0][0, 0], 2) for each in cameras}) > 1:
+        return cameras
+    cameras = [it for it in cameras if not any(it.fields.get("p", [])[3:4])] or cameras
+    cameras = [it for it in cameras if "right" not in it.name.lower()] or cameras
+    cameras = sorted(cameras, key=lambda it: it.name)
+    is_pair = len(cameras) == 2 and _rig_of(cameras[0]) == _rig_of(cameras[1])  # cam0, cam1
+    is_pair = is_pair and len(set(filter(None, map(baseline_of, cameras)))) < 2
+    return cameras[:1] if is_pair and not is_left(cameras[0]) else cameras
+
+
+def _is_other_rig(section: Section, camera: Section, sections: list[Section]) -> bool:
+    rig = _rig_of(section)
+    if not rig or rig == _rig_of(camera) or encloses(section, camera) or is_of_depth(section):
+        return False
+    return "p" not in section.fields and any(
+        _rig_of(it) == rig for it in sections if has_camera(it)
+    )
+
+
+def _baseline_for(cameras: list[Section], baselines: list[Section], text: str) -> float:
+    """The cameras' own baseline, or else the nearest of the file's; 0 if there is none.
+
+    Raises ValueError if equally near ones differ, or the `text` gives it in another unit.
+    """
+    found = {}
+    for camera in cameras:
+        sources = [camera] if baseline_of(camera) else _nearest(camera, baselines)
+        found |= {baseline_of(it) or 0.0: it.name for it in sources}
+    low, high = min(found, default=0.0), max(found, default=0.0)
+    if high - low > 0.01 * abs(high):
+        both = f"{low:g} in '{found[low]}' and {high:g} in '{found[high]}'"
+        raise ValueError(f"two baselines fit, {both}: choose with --camera, or pass --baseline")
+    for match in re.finditer(_OTHER_UNIT, text):
+        number = (match[1] or match[2]).replace(",", ".")
+        if is_number(number) and float(number) == low <= 10:  # `check_baseline` refuses larger ones
+            raise ValueError(f"'{match[0]}' is not in metres: correct it, or pass --baseline")
+    return low
+
+
+def _doffs_for(camera: Section, K: np.ndarray, sections: list[Section]) -> float:
+    """doffs from an enclosing section, or from the right camera's P in a section of its own."""
+    if "doffs" in camera.fields or _pairs_in(camera):
+        return 0.0
+    outer = [it for it in sections if "doffs" in it.fields and encloses(it, camera)]
+    if outer:
+        return outer[-1].fields["doffs"][0]
+    shifted = [it for it in sections if len(P := it.fields.get("p", [])) == 12 and P[3]]
+    right = _nearest(camera, [it for it in shifted if np.isclose(it.fields["p"][0], K[0, 0])])
+    return right[0].fields["p"][2] - K[0, 2] if right and _has_projection(camera) else 0.0
+
+
+def _with_projection(section: Section) -> Section:
+    """Accepts ROS's `projection` as P. Other programs give that name to a 4 x 4 matrix."""
+    P = section.fields.get("projection", [])
+    is_p = len(P) == 12 and is_matrix(P)
+    return section._replace(fields={"p": P} | section.fields) if is_p else section
 
 
 def has_camera(section: Section) -> bool:
@@ -228,14 +342,14 @@ def baseline_of(section: Section) -> float | None:
     """Returns the baseline in metres from any supported field, or None if `section` has none."""
     fields = section.fields
     for left, right in PAIRS:
-        if len(fields.get(left, [])) == len(fields.get(right, [])) == 12:
+        if len(fields.get(left, [])) == len(fields.get(right, [])) == 12 and fields[left][0]:
             return (fields[left][3] - fields[right][3]) / fields[left][0]
     if len(fields.get("p", [])) == 12 and fields["p"][3]:  # ROS: P of the right camera
         return -fields["p"][3] / fields["p"][0]
     if "baseline" in fields:
         in_millimetres = "cam0" in fields or section.name == "STEREO"  # Middlebury, ZED
         return fields["baseline"][0] / (1000 if in_millimetres else 1)
-    if "bf" in fields:  # ORB-SLAM
+    if "bf" in fields and "fx" in fields:  # ORB-SLAM
         return fields["bf"][0] / fields["fx"][0]
     K = fields.get("k", [])
     return K[-1] if len(K) in (5, 10) else None
@@ -313,4 +427,5 @@ def check_centre(path: Path, K: np.ndarray, size: tuple[int, int]) -> str:
 
 # ------------------------------------------------------------------------------ released names
 
-from common.files.calibration import ZED, key_of, sections_of  # noqa: F401
+from common.files.calibration import ZED, sections_of  # noqa: F401
+from common.files.cells import read_numbers  # noqa: F401
