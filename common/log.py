@@ -62,6 +62,12 @@ class _Batch(NamedTuple):
     place: slice  # in `Logger._losses`: the batch's loss, then that of each sample if known
 
 
+def _remedy_for(error: OSError) -> str:
+    if error.errno == errno.EACCES:
+        return "ask its owner for write access, or choose another workspace"
+    return "choose a workspace on another disk"
+
+
 class Logger:
     """Writes on the main rank, but for `warn`. `step` writes the means of what `add` has taken."""
 
@@ -162,7 +168,7 @@ class Logger:
             self.lock = self.lock or lock(self.folder)
         except OSError as error:
             fault = f"cannot append to {self.folder / 'log.txt'} ({error})"
-            raise OSError(f"{fault}: choose a workspace on another disk") from None
+            raise OSError(f"{fault}: {_remedy_for(error)}") from None
 
     def _open(self, cfg: dict, hparams: dict) -> None:
         """Write the lines so far, and note what is about to happen."""
@@ -175,7 +181,7 @@ class Logger:
                 self._append("log.txt", _stamped(line, when))
         except OSError as error:
             fault = f"cannot append to {self.folder / 'log.txt'} ({error})"
-            raise OSError(f"{fault}: choose a workspace on another disk") from None
+            raise OSError(f"{fault}: {_remedy_for(error)}") from None
         self.open_board((self.folder / "config.yaml").read_text(encoding="utf-8"), hparams)
         if is_terminal():
             steps = {"total": self.last_step, "initial": self.first_step}

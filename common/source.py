@@ -252,6 +252,8 @@ def _unpack(archive: Path) -> Code:
     try:
         with zipfile.ZipFile(archive) as file:
             return {name: file.read(name) for name in file.namelist()}
+    except PermissionError:
+        raise ValueError(f"{archive} cannot be read (permission denied)") from None
     except Exception as error:  # a damaged archive can raise any exception
         raise ValueError(f"{archive} is missing or damaged ({error})") from None
 

@@ -23,7 +23,7 @@ from pathlib import Path
 import numpy as np
 from PIL import Image
 
-from common.files import storage
+from common.files import links, storage
 from common.files.index import listed
 from common.files.storage import read_json
 from common.runtime.words import plural
@@ -126,13 +126,14 @@ def find_objects(root: Path) -> tuple[list[str], list[Path]]:
     if storage.is_file(root / RECORD):
         files = [name for name in storage.list_files(root) if name.endswith(".npy")]
         return [Path(name).stem for name in files], [root]
-    parts = storage.list_folders(root)
-    names = []
+    parts = storage.list_samples(root)
+    paths = []
     for part in parts:
         files, folders = storage.list_kinds(root / part)
-        if not names and any(file.startswith("rgb_000_") for file in files):
+        if not paths and any(file.startswith("rgb_000_") for file in files):
             return parts, [root]  # the objects themselves
-        names += folders
+        paths += [(f"{part}/{name}",) for name in folders]
+    names = [paths[i][0].partition("/")[2] for i in links.distinct(root, paths)]
     if not names:  # `Renderings` says what they lack
         names = parts
     return sorted(names), [root, *(root / part for part in parts)]

@@ -47,7 +47,8 @@ def find(self: Any, which: Any, command: Command | None = None) -> Saved | None:
         continues = began_with(record, command) if command else record.checkpoint == which
         if not continues:
             saved = self.load(which)
-    own = saved if saved and saved.resumes and saved.folder == own_folder else None
+    is_own = saved and saved.resumes and saved.folder and saved.folder.resolve() == own_folder
+    own = saved if is_own else None
     self.is_new_run = own is None
     self.run = Record(checkpoint=own.record.checkpoint if own and continues else which)
     self.committed = own.step if own else None

@@ -1,7 +1,8 @@
 """Reading a data set that is packed into a few large files, for disks and stores that are slow with
 small ones.
 
-    shards.json         counts of files and bytes, their digest and their source; written last
+    shards.json         counts of files and bytes, their digest, their source and its links to
+                        folders; written last
     files.txt           a line for each file, sorted: PATH, SHARD, FIRST BYTE, LENGTH, with tabs
     00000.tar ...       the files, about 1 GB in each
 
@@ -105,6 +106,16 @@ class Packed:
         command = scope.current()
         self.checked_by = command and command.token  # see `close_if_changed`
         self.bytes = json.loads(record)["bytes"]
+        # {folder: {name of a link in it: the folder under whose name the files are packed}}
+        self._links: dict[str, dict[str, str]] = {}
+        for link, target in json.loads(record).get("links", {}).items():
+            folder, _, name = link.rpartition("/")
+            self._links.setdefault(folder, {})[name] = target
+        self._above_links: dict[str, set[str]] = {}  # folders may hold nothing but links
+        for folder in self._links:
+            while folder:
+                folder, _, name = folder.rpartition("/")
+                self._above_links.setdefault(folder, set()).add(name)
         files = Path(self.address, FILES)
         if self.is_remote:  # a copy of the list, made by one process of each machine
             files = home() / self.version / FILES
@@ -121,8 +132,21 @@ class Packed:
             file.seek(first or 0)
             return file.read() if first is None else file.read(last - first)
 
+    def resolve(self, path: str) -> str:
+        """A path without the links of the source."""
+        if not self._links:
+            return path
+        real = ""
+        for name in path.split("/"):
+            real = self._links.get(real, {}).get(name, f"{real}/{name}".lstrip("/"))
+        return real
+
+    def links_in(self, folder: str) -> dict[str, str]:
+        return self._links.get(self.resolve(folder), {})
+
     def find(self, path: str) -> tuple[str, int, int] | None:
         """(shard, first byte, length) of a file, None where there is none."""
+        path = self.resolve(path)
         place = bisect_left(self.files, f"{path}\t")
         if place == len(self.files):
             return None
@@ -154,20 +178,25 @@ class Packed:
         return data
 
     def is_dir(self, path: str) -> bool:
+        path = self.resolve(path)
+        if path in self._links or path in self._above_links:
+            return True
         prefix = f"{path}/" if path else ""
         place = bisect_left(self.files, prefix)
         return place < len(self.files) and self.files[place].startswith(prefix)
 
     def list(self, folder: str) -> tuple[list[str], list[str]]:
         """Names of the files and of the folders in a folder, each sorted."""
-        files, folders = [], []
+        folder = self.resolve(folder)
+        files = []
+        folders = {*self.links_in(folder), *self._above_links.get(folder, ())}
         prefix = f"{folder}/" if folder else ""
         place = bisect_left(self.files, prefix)
         while place < len(self.files) and self.files[place].startswith(prefix):
             path = self.files[place].split("\t")[0]
             name, slash, _ = path[len(prefix) :].partition("/")
             if slash:
-                folders.append(name)
+                folders.add(name)
                 after = f"{prefix}{name}" + chr(ord("/") + 1)  # the least text after all in it
                 place = bisect_left(self.files, after, place)
             else:

@@ -33,6 +33,7 @@ from ..files import index, storage
 from ..files.disk import is_full
 from ..files.faults import noting
 from ..files.fingerprints import fingerprint
+from ..files.links import is_denied
 from ..files.outputs import RECORDS, Item, OtherSource, Outputs, some_of, source_paths
 from ..files.unfinished import append_lines, marked_unfinished, read_lines, unfinished_in
 from ..runtime.bars import progress_bar
@@ -328,8 +329,11 @@ class Sources:
 
         False if it still exists outside the folder that is being converted.
         """
-        places = (os.path.join(self.outputs.folder.resolve(), path) for path in entry.paths)
-        is_there = any(storage.is_dir(path) or storage.is_file(path) for path in places)
+        places = [os.path.join(self.outputs.folder.resolve(), path) for path in entry.paths]
+        denied = next(filter(is_denied, places), None)
+        if denied and self.is_in_root(entry):
+            raise PermissionError(f"{denied}: permission denied: ask its owner for read access")
+        is_there = denied or any(storage.is_dir(path) or storage.is_file(path) for path in places)
         return bool(entry.paths) and (self.is_in_root(entry) or not is_there)
 
     def split(self, val: int, rule: Callable[[Sequence[Source]], Sequence[str]]) -> None:

@@ -4,7 +4,7 @@ import platform
 import subprocess
 import sys
 from pathlib import Path
-from subprocess import DEVNULL
+from subprocess import PIPE
 
 import torch
 
@@ -33,10 +33,14 @@ def _commit(folder: Path) -> str:
         return "no git commit"
     words = ["git", "--no-optional-locks", "status", "--porcelain=v2", "--branch", "-uno"]
     try:
-        output = subprocess.check_output(words, cwd=folder, stderr=DEVNULL, timeout=_GIT_WAIT)
+        output = subprocess.check_output(
+            words, cwd=folder, stderr=PIPE, timeout=_GIT_WAIT
+        )
     except subprocess.TimeoutExpired:
         return f"git commit unknown (no answer in {_GIT_WAIT} s)"
-    except (OSError, subprocess.CalledProcessError):  # no git, or no repository
+    except (OSError, subprocess.CalledProcessError) as error:  # no git, or no repository
+        if b"safe.directory" in (getattr(error, "stderr", None) or b""):
+            return "git commit unknown (another user's checkout: see git's safe.directory)"
         return "no git commit"
     lines = output.decode(errors="replace").splitlines()
     commit = next((line.split()[-1] for line in lines if line.startswith("# branch.oid")), "")

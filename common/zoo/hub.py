@@ -115,6 +115,9 @@ def download(name: str | Path, files: Sequence[str] = FILES) -> Path:
             if path := cached(file):
                 tell_once(f"{repo}: using the cached files; Hugging Face failed ({reason})")
                 return path
+            if isinstance(error, PermissionError):
+                remedy = "set HF_HOME and HF_HUB_CACHE to folders that you can write to"
+                raise PermissionError(f"{name}: cannot download ({error}): {remedy}") from None
             if type(error).__name__ == "ProxyError":  # of requests or of httpx
                 is_reached = False
                 obstacle = f"because the proxy refused the connection ({reason})"

@@ -25,7 +25,7 @@ from common.files.frames import in_order
 from common.files.outputs import Item, Outputs
 from common.files.photographs import has_aspect
 from common.files.png import TINIEST
-from common.files.storage import list_folders, read_json, tell_once
+from common.files.storage import list_samples, read_json, tell_once
 from common.files.unfinished import Journal
 from common.runtime.bars import progress_bar
 from common.runtime.errors import caught
@@ -68,7 +68,7 @@ def convert_folders(
     faults: list[str] = []
     every = {}
     proof = Proof("frames")
-    folders = [source, *in_order(source / name for name in list_folders(source))]
+    folders = [source, *in_order(source / name for name in list_samples(source))]
     for folder in folders:
         with noting(faults):
             every[folder] = find_frames(folder)
@@ -389,3 +389,8 @@ def jpeg_of(path: Path | None, pixels: np.ndarray) -> bytes:
                 return path.read_bytes()
     quality = [cv2.IMWRITE_JPEG_QUALITY, 97]
     return cv2.imencode(".jpg", pixels[..., ::-1], quality)[1].tobytes()
+
+
+# ------------------------------------------------------------------------------ released names
+
+from common.files.storage import list_folders  # noqa: F401

@@ -124,7 +124,7 @@ def convert(
     """Write photographs of turntables, a folder each, as views. Returns a line for each bad one."""
     if not source.is_dir():
         raise FileNotFoundError(f"{source}: no such folder")
-    inner = [source / name for name in storage.list_folders(source)]
+    inner = [source / name for name in storage.list_samples(source)]
     if is_output_inside(out, source):
         inner = [path for path in inner if not out.resolve().is_relative_to(path.resolve())]
     parts = (*FOLDERS, *COLOUR)  # of one object

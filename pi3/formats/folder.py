@@ -147,6 +147,8 @@ class RGBDFolder(sampling.Reader):
         lines, watched = self.look_into(folders, "color", "depth", "pose")
         parts = InScenes(folder / name for folder in folders for name in list_folders(folder))
         others = sorted(set(inner) - set(folders))  # watched because they may become sequences
+        for folder in others:
+            list_folders(folder)  # warns if it is unreadable, or its color/ is a broken link
         return lines, [*watched, parts, *others]
 
     def frames_in(self, folder: Path) -> tuple[list[tuple[str, str, str]], list[str]]:
