@@ -23,6 +23,7 @@ NAMES |= dict.fromkeys(("srect02", "imagesize", "resolution"), "size")
 NAMES |= {"kc": "distortion", "distortioncoeffs": "distortion"}
 # Names that may be written as two words
 _JOINED = ("focallength", "principalpoint", "radialdistortion", "tangentialdistortion")
+_JOINED += ("baseline",)
 _OTHER_PREFIX = re.compile("depth|board|pattern|target|viewer", re.I)  # of keys such as Depth.width
 # {suffix of a section heading in a ZED calibration file: (width, height)}
 ZED = {
@@ -54,17 +55,29 @@ def sections_in(text: str) -> list[Section]:
     with suppress(RecursionError):
         sections = [it for node in _documents(text) for it in sections_below(node, "", set())]
         if any(section.fields for section in sections):
-            return list(map(_without_unset, sections))
+            return _without_unset(sections)
+    if header := re.fullmatch(r"\s*#((?:[ \t,;]*(?:[fc][xy]|baseline)){4,5}\s*\n.*\s*)", text):
+        lines = words_of(header[1])
+        text = header[1] if len(lines[0]) == len(lines[-1]) else text  # as numpy.savetxt writes it
     text = re.sub(r"(?im)(\bfx\W+?|^)(#?N/A|none|unknown)\b", r"\1nan", text)
-    return list(map(_without_unset, sections_of(fields_of(text))))
+    return _without_unset(sections_of(fields_of(text)))
 
 
-def _without_unset(section: Section) -> Section:
-    """Drops an fx that is no number if the section has a matrix too."""
-    fields = section.fields
-    if math.isnan(fields.get("fx", [0])[0]) and any(len(fields.get(it, [])) > 3 for it in "kp"):
-        del fields["fx"]
-    return section
+def _without_unset(sections: list[Section]) -> list[Section]:
+    """Drops what is no camera's value: `b` as a colour, and an fx that is no number if it stands
+    beside a matrix, or in a section such as `units`.
+    """
+    has_matrix = lambda fields: any(len(fields.get(key, [])) > 3 for key in "kp")
+    is_unset = lambda fields: math.isnan(fields.get("fx", [math.nan])[0])
+    has_camera = any(has_matrix(fields) or not is_unset(fields) for _, fields in sections)
+    for section in sections:
+        fields = section.fields
+        is_other = has_camera and "cx" not in fields and not is_left(section)
+        if is_unset(fields) and (has_matrix(fields) or is_other):
+            fields.pop("fx", None)
+        if fields.keys() >= {"r", "g"}:
+            fields.pop("baseline", None)
+    return sections
 
 
 def entries_in(text: str) -> list[tuple[str | None, str]]:
@@ -136,9 +149,13 @@ def sections_below(node: yaml.Node, name: str, seen: set[int]) -> list[Section]:
         numbers = numbers_below(value)
         if key == "fx" and isinstance(value, yaml.ScalarNode):
             numbers = numbers or [math.nan]  # so that it is refused by its name
-        if numbers and (part := prefixed.get(title.rpartition(".")[0])):
+        if numbers and key != "depthscale" and (part := prefixed.get(title.rpartition(".")[0])):
             part.fields[key] = numbers
         elif numbers:
+            is_second_baseline = key == "baseline" and len(own) == 1 and key in own[0].fields
+            if is_second_baseline:  # which must not separate the keys of one camera
+                inner.append(Section(f"{name} {title}".strip(), {key: numbers}))
+                continue
             if key in own[-1].fields:  # a flat list of cameras
                 own.append(Section(f"{name} {title.rpartition('.')[0]}".strip(), {}))
             own[-1].fields[key] = numbers

@@ -183,7 +183,7 @@ def belongs_to(part: Section, camera: Section, cameras: int) -> bool:
     is_around = encloses(part, camera)
     is_inside = part.name.startswith(f"{camera.name} ")
     is_beside = bool(parent) and part.name.startswith(f"{parent} ")
-    return cameras == 1 or is_around or is_inside or is_beside
+    return cameras == 1 or is_around or is_inside or is_beside or part.name.endswith("image")
 
 
 def split_by_camera(section: Section) -> list[Section]:
@@ -242,6 +242,8 @@ def camera_of(section: Section, path: str | Path) -> Camera:
     fields = section.fields
     check_focal(fields)
     distortion = [fields.get(name, [0])[0] for name in COEFFICIENTS]
+    if any(distortion) and len(fields.get("tangential", [])) == 2:
+        distortion[2:4] = fields["tangential"]
     numbers = np.array(fields.get("k", []))
     if "fx" in fields:
         fields = {"fy": fields["fx"], "cx": [np.nan], "cy": [np.nan]} | fields

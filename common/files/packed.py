@@ -106,6 +106,7 @@ class Packed:
         command = scope.current()
         self.checked_by = command and command.token  # see `close_if_changed`
         self.bytes = json.loads(record)["bytes"]
+        self.held_out: list[str] = json.loads(record).get("held_out", [])  # see links.py
         # {folder: {name of a link in it: the folder under whose name the files are packed}}
         self._links: dict[str, dict[str, str]] = {}
         for link, target in json.loads(record).get("links", {}).items():

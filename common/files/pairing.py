@@ -13,8 +13,9 @@ from .photographs import MAP_NAME, name_of
 
 SAME_MOMENT = 0.02  # maximum seconds between paired timestamps, as in the TUM benchmark
 STAMP = re.compile(r"(\d+(?:\.\d+)?)\D*$")  # the last number in a name
-# The end of a time without its last number: 1709296245_, 20240301_123045_ or 12-30-
-_CLOCK = re.compile(r"((?<!\d)1\d{9}|[01]\d\D?\d\d\D?[0-2]\d[0-5]\d[0-5]\d|\d\d\D\d\d)\D$")
+# A time without its last number, as 1709296245_, 20240301_123045_ or 2024-03-01_12-30-
+_CLOCK = re.compile(r"(?<!\d)(1\d{9}|20\d\d(\D?\d\d){4,5})\D$")
+_FRACTION = re.compile(r"(\d{3}){1,3}|[0-5]\d\.\d+")  # that last number
 _Candidates = list[list[Path]]  # for each image
 
 
@@ -28,7 +29,8 @@ def pair_with(
     """
     count = lambda found: sum(map(bool, found))
     best: _Candidates = [[] for _ in images]
-    for key in (name_of, lambda path: re.findall(r"\d+", path.stem)):
+    numbers_of = lambda path: re.findall(r"\d+", path.stem) or (len(others) > 1 and path.stem)
+    for key in (name_of, numbers_of):
         best = max(best, _with_key(images, others, key), key=count)
         if count(best) == min(len(images), len(others)) and limit is None:
             return list(map(_choose, images, best))
@@ -50,10 +52,15 @@ def _choose(image: Path, candidates: list[Path]) -> Path | None:
     for is_preferred in (
         lambda path: kind and kind[0] in path.stem.lower(),
         lambda path: path.stem == image.stem,
-        lambda path: not MAP_NAME.search(path.stem),
+        lambda path: not (MAP_NAME.search(path.stem) or "conf" in path.stem.lower()),
     ):
         candidates = list(filter(is_preferred, candidates)) or candidates
     chosen = candidates[-1]
+    stems = {path.stem for path in candidates}
+    if len(stems) > 1 and len({re.sub(r"\d+", "", stem) for stem in stems}) == 1:
+        both = f"{min(stems)} and {max(stems)}"  # one series, in which a timestamp repeats
+        tell_once(f"WARNING: {chosen.parent}: both {both} match {image.name}: using neither")
+        return None
     for other in candidates:
         if other.stem != chosen.stem:  # equal stems are one file in two formats
             fault = f"both {other.name} and {chosen.name} match {image.name}"
@@ -83,8 +90,7 @@ def _at_time(images: Sequence[Path], others: Sequence[Path], limit: float | None
     numbers = np.array([float(stamp[1]) for stamp in stamps])
     times = seconds(numbers[: len(images)])
     other_times = seconds(numbers[len(images) :])
-    prefixes = [stamp.string[: stamp.start()] for stamp in stamps]
-    keys = _group_keys(prefixes[: len(images)], prefixes[len(images) :], times, other_times)
+    keys = _group_keys(stamps[: len(images)], stamps[len(images) :], times, other_times)
     groups = defaultdict(list)  # {key: indices of images}
     for index, key in enumerate(keys[0]):
         groups[key].append(index)
@@ -108,24 +114,34 @@ def _at_time(images: Sequence[Path], others: Sequence[Path], limit: float | None
 
 
 def _group_keys(
-    prefixes: list[str], other_prefixes: list[str], times: np.ndarray, other_times: np.ndarray
+    stamps: list, other_stamps: list, times: np.ndarray, other_times: np.ndarray
 ) -> tuple[list[tuple], list[tuple]]:
     """Returns a key for each image and each other file. Only equal keys have comparable times.
 
     A name's last number may be just the microseconds of a clock, or start again in each take. The
-    key is then what varies before it. prefixes: the names up to their last number.
+    key is then what varies before it. stamps: the names' matches of STAMP.
     """
     one_group = [()] * len(times), [()] * len(other_times)
     if 1e9 < times.max() < 5e9:  # Unix times are complete
         return one_group
-    parts = [list(map(_parts_of, names)) for names in (prefixes, other_prefixes)]
+    prefixes = [[it.string[: it.start()] for it in side] for side in (stamps, other_stamps)]
+    if all(_FRACTION.fullmatch(it[1]) for it in stamps):
+        clocks = [list(map(_CLOCK.search, side)) for side in prefixes]
+        if all(map(all, clocks)):
+            keys, other_keys = ([(re.sub(r"\D", "", it[1]),) for it in side] for side in clocks)
+            return keys, other_keys
+    if all(len(set(side)) == 1 for side in prefixes):
+        return one_group
+    parts = [list(map(_parts_of, side)) for side in prefixes]
     anywhere = [set.union(*side) for side in parts]
-    varying = [anywhere[i] - set.intersection(*parts[i]) for i in (0, 1)]
-    telling = varying[0] | (varying[1] & anywhere[0])
-    keys, other_keys = ([tuple(sorted(it & telling)) for it in side] for side in parts)
+    varying = set.union(*(anywhere[i] - set.intersection(*parts[i]) for i in (0, 1)))
+    words = {part for part in varying if part[0] == 0}
+    if not words & anywhere[0] & anywhere[1]:  # they name no takes
+        varying -= words
+    keys, other_keys = ([tuple(sorted(it & varying)) for it in side] for side in parts)
     in_order = [sorted(zip(*it, strict=True)) for it in ((keys, times), (other_keys, other_times))]
-    restarts = any(b[1] <= a[1] and a[0] != b[0] for side in in_order for a, b in pairwise(side))
-    return (keys, other_keys) if restarts or _CLOCK.search(prefixes[0]) else one_group
+    restarts = any(b[1] < a[1] for side in in_order for a, b in pairwise(side))
+    return (keys, other_keys) if restarts else one_group
 
 
 def _parts_of(prefix: str) -> set[tuple[int, int | str]]:

@@ -111,9 +111,11 @@ def read_cells(path: str | Path, names: Sequence[str] = ()) -> tuple[list[str], 
         for cells in rows.values():
             cells[-1:] = filter(None, cells[-1:])
     width = Counter(map(len, numeric)).most_common(1)[0][0]
-    commented = _commented_titles(text, width)
+    commented, has_units = _commented_titles(text, width)
     wanted = "|".join(SYNONYMS.get(name, name).replace(" ", "") for name in names) or ".*"
     fits = len(commented) == width and any(re.fullmatch(wanted, plain(it)) for it in commented)
+    if fits and names and has_units:  # with unknown names, the columns keep their order
+        fits = len(set(_named_columns(commented, names))) == len(names)
     titles = commented if fits else []
     for line, cells in list(rows.items()):
         count = sum(map(is_number, cells))
@@ -132,25 +134,31 @@ def read_cells(path: str | Path, names: Sequence[str] = ()) -> tuple[list[str], 
     return list(map(plain, titles)), rows
 
 
-def _commented_titles(text: str, width: int) -> list[str]:
-    """Returns the words of the last comment line above a table, without units."""
+def _commented_titles(text: str, width: int) -> tuple[list[str], bool]:
+    """Returns the words of the last comment above a table, and whether (units) were left out."""
     comment = re.match(r"(?:\s*#.*\n)*\s*#(.*)", text)
-    if not comment:
-        return []
-    line = re.sub(r"\[.*?\]", "", comment[1])
-    without_units = re.sub(r"\([^(),]*\)", "", line)
-    choices = [re.split(r"[\s,;]+", it.strip()) for it in (without_units, line)]
-    return next((titles for titles in choices if len(titles) == width), choices[0])
+    line = re.sub(r"\[.*?\]", "", comment[1]) if comment else ""
+    words = re.split(r"[\s,;]+", line.strip()) if comment else []
+    if len(words) == width:
+        return words, False
+    return re.findall(r"[^\s,;]+", re.sub(r"\([^(),]*\)", "", line)), True
+
+
+def _named_columns(words: list[str], names: Sequence[str]) -> list[int]:
+    """Returns the indices of the patterns `names` that the words match, in the words' order."""
+    patterns = [SYNONYMS.get(name, name).replace(" ", "") for name in names]
+    return [i for word in words for i, it in enumerate(patterns) if re.fullmatch(it, plain(word))]
 
 
 def _check_order(path: str | Path, words: list[str], names: Sequence[str], width: int) -> None:
     """Raises ValueError if an unusable header in a comment lists the columns in another order."""
-    patterns = [SYNONYMS.get(name, name).replace(" ", "") for name in names]
-    found = [i for word in words for i, it in enumerate(patterns) if re.fullmatch(it, plain(word))]
+    found = _named_columns(words, names)
+    is_prose = not {"and", "of", "per", "for", "each", "the"}.isdisjoint(words)
     is_header = len(found) == len(set(found)) >= len(names) - 1 and len(words) <= width + 3
-    if is_header and found != sorted(found):
-        fault = f"the header has {len(words)} names for {width} columns"
-        raise ValueError(f"{path}: {fault}: give each column a name of one word")
+    if is_header and not is_prose and found != sorted(found):
+        fault = f"the header has {len(words)} names for {width} columns, in another order"
+        expected = ", ".join(name.partition(" ")[0] for name in names)
+        raise ValueError(f"{path}: {fault}: name each column by one word, such as {expected}")
 
 
 def plain(title: str) -> str:

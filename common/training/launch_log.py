@@ -33,9 +33,7 @@ def _commit(folder: Path) -> str:
         return "no git commit"
     words = ["git", "--no-optional-locks", "status", "--porcelain=v2", "--branch", "-uno"]
     try:
-        output = subprocess.check_output(
-            words, cwd=folder, stderr=PIPE, timeout=_GIT_WAIT
-        )
+        output = subprocess.check_output(words, cwd=folder, stderr=PIPE, timeout=_GIT_WAIT)
     except subprocess.TimeoutExpired:
         return f"git commit unknown (no answer in {_GIT_WAIT} s)"
     except (OSError, subprocess.CalledProcessError) as error:  # no git, or no repository

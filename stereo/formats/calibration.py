@@ -9,6 +9,7 @@ size is used. A baseline or an image size in another section is taken from the n
 
 import json
 import re
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -22,7 +23,8 @@ from common.files.calibration import Section, ambiguous, by_name, is_left, key_o
 from common.files.calibration import named_size, numbered, sections_in
 from common.files.camera_names import check_focal, encloses, read_by_position, shared_words
 from common.files.camera_names import with_size, with_standard_names
-from common.files.cameras import is_matrix, is_of_depth, normalised, pinhole, scale_camera
+from common.files.cameras import OF_COLOUR, is_matrix, is_of_depth
+from common.files.cameras import normalised, pinhole, scale_camera
 from common.files.cells import is_number, matrix_of
 from common.files.lenses import check_lens
 from common.runtime.words import plural
@@ -34,7 +36,8 @@ FORMS = (
     "KITTI, or a JSON file with fx and baseline"
 )
 # Words in a section's name that tell the parts of one rig apart, and not two rigs
-_PART = re.compile(r"left|right|cam(era)?s?|(un)?rect.*|raw|(in|ex)trinsics?|stereo|projections?")
+_PART = re.compile(r".|left|right|cam(era)?s?|(un)?rect.*|raw|(in|ex)trinsics?|stereo|projections?")
+_OWN_UNIT = re.compile(" (px|pixels?|m)$")
 _UNIT = r"(?:cm|mm|in|inch|inches|ft)\b"
 _OTHER_UNIT = rf"(?i)\bbaseline\W*?(?:{_UNIT}\W*?([\d.,]*\d)|([\d.,]*\d)[ (\[]*{_UNIT}(?! m))"
 # K, doffs, the baseline in metres, the calibrated image size, and a warning about the lens
@@ -62,10 +65,7 @@ def read_camera(
     camera: the name of the left camera, if the file has several cameras for this size.
     """
     path = Path(path).expanduser()
-    keys = _read_file(path)[1].keys()
-    entry = next((name + it for it in ("", ".png", ".jpg", ".jpeg") if name + it in keys), "")
-    if "left" in entry.lower() and entry.lower().replace("left", "right") in map(str.lower, keys):
-        entry = ""  # the two cameras of a rig
+    entry = _entry_of(name, _read_file(path)[1])
     wanted = made_for or size
     parsed = _entry_or_fault(path, entry, wanted and tuple(wanted), baseline, camera)
     if isinstance(parsed, str):
@@ -108,6 +108,14 @@ def _read_file(path: Path) -> tuple[str, dict[str, Any]]:
     return text, {}
 
 
+def _entry_of(name: str, content: dict[str, Any]) -> str:
+    """Returns the key of a pair's own entry in a JSON file, or "" if it has none."""
+    entry = next((name + it for it in ("", ".png", ".jpg", ".jpeg") if name + it in content), "")
+    other = entry.replace("left", "right").replace("Left", "Right")
+    is_camera = other != entry and other in content and not _rig_of(Section(entry, {}))
+    return "" if is_camera else entry
+
+
 @until_changed
 def _entry_or_fault(path: Path, *choice: Any) -> _Entry | str:
     """Caches `_read_entry`. Returns the parsed calibration, or the error message if parsing fails.
@@ -134,7 +142,14 @@ def _read_entry(
         if text.lstrip()[:1] == "{":
             # `content` is empty for invalid JSON: parse it again to raise the error
             content = content or json.loads(text, object_hook=without_words)
-            text = json.dumps(content.get(entry, content), indent=0)
+            own = content.get(entry, content)
+            if (
+                isinstance(own, dict)
+                and "baseline" not in json.dumps(own)
+                and "baseline" in content
+            ):
+                own = {"baseline": content["baseline"]} | own  # all pairs share it
+            text = json.dumps(own, indent=0)
         sections = sections_in(text)
         sections = with_standard_names(sections, any(map(has_camera, sections)))
         sections = list(map(_with_projection, sections))
@@ -148,7 +163,7 @@ def _read_entry(
         cameras = _left_cameras(choose(sections, size, camera))
         K, doffs = camera_of(cameras[0])
         matrices = [camera_of(each)[0] for each in cameras]
-        baselines = list(filter(baseline_of, sections))
+        baselines = list(filter(baseline_of, sections)) or _other_baselines(sections, K[0, 0])
     with storage.blame(path):
         check_focal(cameras[0].fields)
         warning = _check_lenses(original, entry, sections, cameras[0])
@@ -178,7 +193,7 @@ def _read_entry(
 
 def without_words(content: dict[str, Any]) -> dict[str, Any]:
     """Returns the entries of a JSON object whose values are numbers, lists or objects, and fx."""
-    held = lambda value: isinstance(value, dict | list) or is_number(str(value).removesuffix("px"))
+    held = lambda value: isinstance(value, dict | list) or is_number(_OWN_UNIT.sub("", str(value)))
     return {key: value for key, value in content.items() if held(value) or key_of(key) == "fx"}
 
 
@@ -190,9 +205,10 @@ def choose(
     If none matches and all cameras have the same image size, returns them all. If none matches and
     their sizes differ, raises ValueError.
     """
-    others = [section for section in sections if not has_camera(section) and named_size(section)]
-    # An outer size may be that of both views side by side
-    found = numbered([with_size(it, others, slack=0.3) for it in sections if has_camera(it)])
+    around = _by_branch([it for it in sections if not has_camera(it) and named_size(it)])
+    found = numbered(
+        [with_size(it, around(it), is_stereo=True) for it in sections if has_camera(it)]
+    )
     if not found:
         raise ValueError("neither K nor fx found")
     rectified = list(filter(_has_projection, found))
@@ -215,6 +231,18 @@ def _rig_of(section: Section) -> list[str]:
     return [word for word in words if not _PART.fullmatch(word)]
 
 
+def _by_branch(sections: list[Section]) -> Callable[[Section], list[Section]]:
+    """Returns a function that narrows `sections` to a camera's top-level entry, if it has any.
+
+    A file may have an entry for each of thousands of pairs.
+    """
+    branches = defaultdict(list)
+    for section in sections:
+        branches[section.name.partition(" ")[0]].append(section)
+    own = lambda camera: camera.name and branches.get(camera.name.partition(" ")[0])
+    return lambda camera: [*it, *branches[""]] if (it := own(camera)) else sections
+
+
 def _nearest(camera: Section, sections: list[Section]) -> list[Section]:
     """Those sections that are nearest to `camera` in the file's tree; its own rig's first."""
     rig = _rig_of(camera)
@@ -230,9 +258,11 @@ def _rectified(camera: Section, rectified: list[Section]) -> list[Section]:
     if _has_projection(camera):
         return [camera]
     own = [it for it in rectified if _rig_of(it) == _rig_of(camera)]
+    if not own and not _rig_of(camera):  # {left, right, ANY_NAME: {P1, P2}}
+        own = [it for it in rectified if _pairs_in(it) and not OF_COLOUR.search(it.name.lower())]
     own = _nearest(camera, [it for it in own if _pairs_in(it) or is_left(it)])
     side = " left" if is_left(camera) else ""
-    own = [with_size(it, [camera._replace(name=it.name)], slack=0.3) for it in own]
+    own = [with_size(it, [camera._replace(name=it.name)], is_stereo=True) for it in own]
     return [it if is_left(it) else it._replace(name=it.name + side) for it in own] or [camera]
 
 
@@ -251,11 +281,22 @@ def _left_cameras(cameras: list[Section]) -> list[Section]:
 
 def _is_other_rig(section: Section, camera: Section, sections: list[Section]) -> bool:
     rig = _rig_of(section)
+    if re.match(r"cam(era)?_?\d\b", section.name):  # numbered cameras form one rig
+        return False
     if not rig or rig == _rig_of(camera) or encloses(section, camera) or is_of_depth(section):
         return False
     return "p" not in section.fields and any(
         _rig_of(it) == rig for it in sections if has_camera(it)
     )
+
+
+def _other_baselines(sections: list[Section], fx: float) -> list[Section]:
+    """Baselines in rarer forms: bf away from fx, or a single camera's T or distance."""
+    found = [(it.name, it.fields["bf"][0] / fx) for it in sections if "bf" in it.fields and fx]
+    for name, fields in sections if len(sections) == 1 else ():
+        keys = [key for key in fields if re.fullmatch("tx?|distance|.*baseline", key)]
+        found += [(name, fields[key][0]) for key in keys if len(fields[key]) == 1]
+    return [Section(name, {"baseline": [metres]}) for name, metres in found]
 
 
 def _baseline_for(cameras: list[Section], baselines: list[Section], text: str) -> float:
@@ -264,10 +305,13 @@ def _baseline_for(cameras: list[Section], baselines: list[Section], text: str) -
     Raises ValueError if equally near ones differ, or the `text` gives it in another unit.
     """
     found = {}
+    around = _by_branch(baselines)
     for camera in cameras:
-        sources = [camera] if baseline_of(camera) else _nearest(camera, baselines)
+        sources = [camera] if baseline_of(camera) else _nearest(camera, around(camera))
         found |= {baseline_of(it) or 0.0: it.name for it in sources}
     low, high = min(found, default=0.0), max(found, default=0.0)
+    if low == -high:  # each camera has the offset to the other
+        low = high
     if high - low > 0.01 * abs(high):
         both = f"{low:g} in '{found[low]}' and {high:g} in '{found[high]}'"
         raise ValueError(f"two baselines fit, {both}: choose with --camera, or pass --baseline")
