@@ -4,6 +4,7 @@ In YAML and JSON, each mapping is a section. In other text formats (KITTI, Middl
 RealSense), a new section starts at a title or at a repeated key.
 """
 
+import math
 import re
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
@@ -19,6 +20,11 @@ NAMES |= {"imagewidth": "width", "imageheight": "height", "b": "baseline", "base
 NAMES |= {"projectionmatrix": "p", "intrinsics": "k", "cameramatrix": "k"}
 NAMES |= dict.fromkeys(("d", "coeffs", "distcoeffs", "distortioncoefficients"), "distortion")
 NAMES |= dict.fromkeys(("srect02", "imagesize", "resolution"), "size")
+NAMES |= {"kc": "distortion", "distortioncoeffs": "distortion"}
+# Names that may be written as two words
+_JOINED = ("focallength", "principalpoint", "radialdistortion", "tangentialdistortion")
+_JOINED += ("baseline",)
+_OTHER_PREFIX = re.compile("depth|board|pattern|target|viewer", re.I)  # of keys such as Depth.width
 # {suffix of a section heading in a ZED calibration file: (width, height)}
 ZED = {
     "2K": (2208, 1242),
@@ -49,8 +55,29 @@ def sections_in(text: str) -> list[Section]:
     with suppress(RecursionError):
         sections = [it for node in _documents(text) for it in sections_below(node, "", set())]
         if any(section.fields for section in sections):
-            return sections
-    return sections_of(fields_of(text))
+            return _without_unset(sections)
+    if header := re.fullmatch(r"\s*#((?:[ \t,;]*(?:[fc][xy]|baseline)){4,5}\s*\n.*\s*)", text):
+        lines = words_of(header[1])
+        text = header[1] if len(lines[0]) == len(lines[-1]) else text  # as numpy.savetxt writes it
+    text = re.sub(r"(?im)(\bfx\W+?|^)(#?N/A|none|unknown)\b", r"\1nan", text)
+    return _without_unset(sections_of(fields_of(text)))
+
+
+def _without_unset(sections: list[Section]) -> list[Section]:
+    """Drops what is no camera's value: `b` as a colour, and an fx that is no number if it stands
+    beside a matrix, or in a section such as `units`.
+    """
+    has_matrix = lambda fields: any(len(fields.get(key, [])) > 3 for key in "kp")
+    is_unset = lambda fields: math.isnan(fields.get("fx", [math.nan])[0])
+    has_camera = any(has_matrix(fields) or not is_unset(fields) for _, fields in sections)
+    for section in sections:
+        fields = section.fields
+        is_other = has_camera and "cx" not in fields and not is_left(section)
+        if is_unset(fields) and (has_matrix(fields) or is_other):
+            fields.pop("fx", None)
+        if fields.keys() >= {"r", "g"}:
+            fields.pop("baseline", None)
+    return sections
 
 
 def entries_in(text: str) -> list[tuple[str | None, str]]:
@@ -115,19 +142,45 @@ def sections_below(node: yaml.Node, name: str, seen: set[int]) -> list[Section]:
         return inner
     own = [Section(name, {})]
     inner = []
+    prefixed = _prefixed_sections([str(key.value) for key, _ in node.value], name)
     for key_node, value in node.value:
         title = str(key_node.value)
         key = key_of(title)
         numbers = numbers_below(value)
-        if numbers:
-            if key in own[-1].fields:  # Camera1.fx, Camera2.fx
+        if key == "fx" and isinstance(value, yaml.ScalarNode):
+            numbers = numbers or [math.nan]  # so that it is refused by its name
+        if numbers and key != "depthscale" and (part := prefixed.get(title.rpartition(".")[0])):
+            part.fields[key] = numbers
+        elif numbers:
+            is_second_baseline = key == "baseline" and len(own) == 1 and key in own[0].fields
+            if is_second_baseline:  # which must not separate the keys of one camera
+                inner.append(Section(f"{name} {title}".strip(), {key: numbers}))
+                continue
+            if key in own[-1].fields:  # a flat list of cameras
                 own.append(Section(f"{name} {title.rpartition('.')[0]}".strip(), {}))
             own[-1].fields[key] = numbers
         elif not isinstance(value, yaml.ScalarNode):
             inner += sections_below(value, f"{name} {title}".strip(), seen)
         elif DESCRIBING.search(key):
             own[-1] = own[-1]._replace(name=f"{own[-1].name} {value.value}".strip())
-    return own + inner
+    parts = [*prefixed.values(), *inner]
+    size = {key: it for key, it in own[0].fields.items() if key in ("width", "height", "size")}
+    if size and parts and own[0].name != name:  # its longer name no longer encloses theirs
+        own.append(Section(name, size))
+    return own + parts
+
+
+def _prefixed_sections(titles: list[str], name: str) -> dict[str, Section]:
+    """Returns an empty section for each prefix that needs its own, as in Camera1.fx and Camera2.fx.
+
+    The keys of other prefixes, such as Camera.width and Stereo.b, describe all of these cameras.
+    """
+    prefixes = {title: title.rpartition(".")[0] for title in titles if "." in title[1:]}
+    cameras = {prefix for title, prefix in prefixes.items() if key_of(title) in ("fx", "k", "p")}
+    own = {it for it in prefixes.values() if _OTHER_PREFIX.search(it)} - cameras
+    own |= cameras if len(cameras) > 1 else set()
+    sides = {"Camera1": " left"} if "Camera2" in cameras else {}  # ORB-SLAM3
+    return {it: Section(f"{name} {it}{sides.get(it, '')}".strip(), {}) for it in sorted(own)}
 
 
 def numbers_below(node: yaml.Node, depth: int = 3) -> list[float]:
@@ -157,7 +210,8 @@ def key_of(name: str) -> str:
     """
     words = [word for word in name.lower().rpartition(".")[2].split() if not UNIT.fullmatch(word)]
     key = " ".join(re.sub(r"[\W_]", "", word) for word in words)
-    return NAMES.get(key, key or "k")
+    joined = key.replace(" ", "")
+    return joined if joined in _JOINED else NAMES.get(joined, key or "k")
 
 
 def named_size(section: Section) -> tuple[int, int] | None:
@@ -185,6 +239,7 @@ def by_name(cameras: list[Section], name: str) -> list[Section]:
     """
     same = [camera for camera in cameras if camera.name.lower() == name.lower()]
     similar = [camera for camera in cameras if name.lower() in camera.name.lower()]
+    similar = similar or [it for i, it in enumerate(cameras) if name == f"number {i + 1}"]
     if not similar:
         raise ValueError(f"camera '{name}' not found; available: {listed(cameras)}")
     return same or similar
