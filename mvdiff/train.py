@@ -53,6 +53,7 @@ from .training.compiling import compile_regions
 from .training.final_evaluation import final_evaluation
 from .training.noise import add_noise, draw_step, object_generators
 from .weights import (
+    adopt_views,
     PARTS,
     build_unet,
     build_unet_config,
@@ -98,6 +99,7 @@ def main() -> None:
     log, checkpoints = run.log, run.checkpoints
     _complete_options(cfg, run)
     roots = weights_folders(cfg, run.resumed_folder, log.text)
+    adopt_views(cfg, roots, run.saved)
     frozen = _load_frozen(cfg, roots)  # the data is prepared for these networks
 
     # Data

@@ -203,6 +203,9 @@ def read_trained(name: str | Path) -> tuple[dict[str, Tensor], dict, dict]:
     path = _trained_file(name)
     weights, about = read_weights(path or part_file(name, "unet"))
     unet_config = (path and about.get("config")) or read_config(name, "unet")
+    if path and (recipe := about.get("recipe")):  # plain.py's checkpoint, without its config.json
+        names = {"guidance": "guidance", "object_size": "object_size", "sampling_steps": "steps"}
+        unet_config = unet_config | {names[key]: recipe[key] for key in names if key in recipe}
     inference = settings.from_config(unet_config) | about.get("inference", {})
     return rename(weights), unet_config, inference
 
@@ -417,6 +420,21 @@ def _has_part(root: str | Path | None, part: str) -> bool:
         return root is not None and bool(read_config(root, part))
     except OSError:
         return False
+
+
+def adopt_views(cfg, roots: dict[str, str], saved: Saved | None) -> None:
+    """Take the views and their attention from the weights, unless the config sets them."""
+    if saved:
+        stored = saved.config or {}
+    elif cfg.from_scratch or cfg.parts.unet_config:
+        return
+    else:
+        stored = read_config(roots["unet"], "unet")
+    keys = ["num_views", "multiview_attention", "sparse_mv_attention"]
+    keys += ["cd_attention_last"] if cfg.data.pred_type == "joint" else []
+    for key in keys:
+        if stored.get(key) is not None and not cfg.last_given(f"model.{key}"):
+            cfg.model[key] = stored[key]
 
 
 def build_unet_config(cfg, roots: dict[str, str], frozen: Frozen) -> dict:

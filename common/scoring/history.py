@@ -147,6 +147,7 @@ class Progress:
     compared: dict = field(default_factory=dict)  # a `Comparison`: the final evaluation
     labels: str = ""  # a digest of the validation files
     format: int = FORMAT  # of the version that computed the scores, or last reproduced them
+    untrained: list[str] = field(default_factory=list)  # modules that the initial weights lack
 
     # ------------------------------------------------------------------------------ the file
 
@@ -156,6 +157,8 @@ class Progress:
         value |= {"run": self.run, "scored_on": self.scored_on, "gone": self.gone}
         value |= {"waited": self.waited, "ended": self.ended, "labels": self.labels}
         value["format"] = self.format
+        if self.untrained:
+            value["untrained"] = self.untrained
         if self.initial:
             value["initial"] = self.initial
         if self.compared or self.initial.get("refine"):
@@ -193,6 +196,7 @@ class Progress:
         self.scored_on = stored.get("scored_on", "")
         self.labels = stored.get("labels", "")
         self.format = stored.get("format", 10) if self.scores else FORMAT
+        self.untrained = stored.get("untrained", [])
         self.gone = stored.get("gone", [])
         self.initial = stored.get("initial", {})
         self.compared = stored.get("compared", {})

@@ -52,7 +52,8 @@ parts:                               # take a component from another folder, fil
   image_encoder: null
   scheduler: null
 from_scratch: false                  # initialize the UNet randomly
-model:                               # overrides for the UNet's config.json
+model:                               # overrides for the UNet's config.json. Unless you set them, num_views, the attention across
+                                     # views and cd_attention_last are those of `init`
   num_views: 6                       # number of views, 1 to 6; 4: front, right, back, left; 5: also front_right
   cd_attention_mid: false            # cross-domain attention; requires pred_type joint
   cd_attention_last: false           # cross-domain attention after the feed-forward layer; requires pred_type joint
