@@ -1,25 +1,29 @@
 """Recognises the weights that a LoRA adapter was trained on, also after rounding to 16 bits."""
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from . import lora
 
-# {name of a weight: [its size, and its `_probe` in each of _DTYPES]}
-Probes = dict[str, list[float]]
+# {name of a weight: [its shape, and its `_probe` in each of _DTYPES]}
+Probes = dict[str, list]
 _DTYPES = (torch.float32, torch.float16, torch.bfloat16)
 _TOLERANCE = 1e-6  # of a weight's norm: a base that was merged on another machine rounds otherwise
 
 
 def probes_of(weights: dict[str, Tensor]) -> Probes:
-    """Summarises the weights of linear and convolutional layers."""
-    layers = {name: it for name, it in weights.items() if name.endswith(".weight") and it.ndim > 1}
-    return {name: [it.numel(), *(_probe(it.to(t)) for t in _DTYPES)] for name, it in layers.items()}
+    """Summarises all float tensors but batch statistics, which a LoRA run may update."""
+    probes = {}
+    for name, weight in weights.items():
+        if weight.is_floating_point() and weight.numel() and ".running_" not in name:
+            probes[name] = [list(weight.shape), *(_probe(weight.to(it)) for it in _DTYPES)]
+    return probes
 
 
 def _probe(weight: Tensor) -> float:
     """A fixed projection of a weight. Unlike the norm, it changes as much as the weight does."""
-    matrix = weight.flatten(1).double()
+    matrix = torch.atleast_2d(weight).flatten(1).double()
     left, right = (torch.arange(1, size + 1).double().square().sin() for size in matrix.shape)
     return float(f"{float(left @ matrix @ right):.9g}")
 
@@ -43,11 +47,12 @@ def fault_of(weights: dict[str, Tensor], factors: dict[str, Tensor], stored: Pro
 
 
 def _is_merged(found: Probes, factors: dict[str, Tensor], stored: Probes) -> bool:
-    total = remaining = 0.0
+    total = 0.0
+    remaining = np.zeros(len(_DTYPES))
     for name in found:
         layer = name.removesuffix(".weight")
         if layer + lora.A in factors:
             change = _probe(factors[layer + lora.B].float() @ factors[layer + lora.A].float())
             total += abs(change)
-            remaining += abs(found[name][1] - stored[name][1] - change)
-    return remaining < total / 10
+            remaining += abs(found[name][1] - np.array(stored[name][1:]) - change)
+    return bool(remaining.min() < total / 10)
