@@ -206,6 +206,8 @@ def read_trained(name: str | Path) -> tuple[dict[str, Tensor], dict, dict]:
     if path and (recipe := about.get("recipe")):  # plain.py's checkpoint, without its config.json
         names = {"guidance": "guidance", "object_size": "object_size", "sampling_steps": "steps"}
         unet_config = unet_config | {names[key]: recipe[key] for key in names if key in recipe}
+        if recipe.get("prediction_type"):
+            unet_config["prediction_type"] = recipe["prediction_type"]
     inference = settings.from_config(unet_config) | about.get("inference", {})
     return rename(weights), unet_config, inference
 

@@ -11,7 +11,7 @@ from .. import config
 from ..zoo.lora import is_factor
 
 _PROJECT = Path(__file__).resolve().parents[2]
-_LORA_RATES = (2e-4, 1e-3)  # for published and for small networks: see docs/results.md
+_LOW_RATE = 2e-4  # small networks learn several times faster at 1e-3: see docs/results.md
 
 
 def about_lora_rate(cfg: config.Config, model: nn.Module, optimizer: Optimizer) -> list[str]:
@@ -21,20 +21,21 @@ def about_lora_rate(cfg: config.Config, model: nn.Module, optimizer: Optimizer) 
         return []
     own = [it for it in cfg.given if it.file == asked.file or not _is_shipped(it.file)]
     leaves = [leaf for it in own for leaf in _leaves(it.key, it.value)]
-    chosen = [value for key, value in leaves if key.endswith("lr")]
+    chosen = [value for key, value in leaves if key.endswith(".lr")]  # in an optimizer's groups
+    is_small = sum(it.numel() for it in model.parameters()) < 1e8
+    better = 1e-3 if is_small else _LOW_RATE
     factors = {it: name for name, it in model.named_parameters() if is_factor(name)}
     low = {}
     for group in optimizer.param_groups:
         names = [factors[it] for it in group["params"] if it in factors and it.requires_grad]
         rate = float(group.get("base_lr", group["lr"]))
-        if names and 0 < rate <= _LORA_RATES[0] and rate not in chosen:
+        if names and 0 < rate <= _LOW_RATE and rate not in (better, *chosen):
             in_encoder = all(name.startswith(("encoder.", "backbone.")) for name in names)
             option = "--encoder_lr" if in_encoder else "--lr"
             if not any(it.key == option[2:] for it in own):
                 low[option] = min(rate, low.get(option, rate))
     if not low:
         return []
-    better = _LORA_RATES[max(low.values()) >= 5e-5]
     options = " ".join(f"{option} {better:g}" for option in low)
     fault = f"LoRA factors train at {min(low.values()):g}, a learning rate for full fine-tuning"
     return [f"WARNING: {fault}, and will learn slowly: try {options}"]
@@ -48,7 +49,8 @@ def about_adopted(cfg: config.Config) -> list[str]:
         used = config.find(cfg, key)
         is_adopted = key.startswith("model.") or key == "val.iters"
         is_default = value is not None and value == config.find(cfg.defaults, key)
-        if file and is_adopted and is_default and used not in (value, config.MISSING):
+        is_users = file and not _is_shipped(file)
+        if is_users and is_adopted and is_default and used not in (value, config.MISSING):
             fault = f"{key} is {used} as in the weights, not {value} as in {file}"
             lines.append(f"WARNING: {fault}: to change it, set it on the command line")
     return lines

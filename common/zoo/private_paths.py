@@ -10,6 +10,13 @@ _ABSOLUTE = re.compile(r"~?[/\\].|[A-Za-z]:[/\\]")
 _REMOVED = "REMOVED_LOCAL_PATH"  # a placeholder: dropping the key would silently select the default
 
 
+def with_paths_of(base: Any, settings: Any) -> Any:
+    """Returns a copy of nested `settings` with the values of `base` where a path was replaced."""
+    if isinstance(settings, dict) and isinstance(base, dict):
+        return {name: with_paths_of(base.get(name, it), it) for name, it in settings.items()}
+    return base if _REMOVED in str(settings) and base else settings
+
+
 def without_paths(settings: Any, key: str = "") -> Any:
     """Returns a copy of nested `settings` with absolute paths replaced and LOADED_FROM dropped."""
     if isinstance(settings, dict):
