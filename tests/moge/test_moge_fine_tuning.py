@@ -104,7 +104,7 @@ def test_the_preserving_losses():
 def test_a_preserved_mask_stays_as_it_is(lidar, tmp_path):
     words = ("data.replay=0", "val.datasets=[]", "max_steps=2", "ema=false", "preserve=mask")
     output = fine_tune("small", lidar, tmp_path, *words, "optimizer.params.0.weight_decay=0")
-    assert "distilling mask on all images" in output
+    assert "not training mask" in output
     before, after = read_weights(weights.SMALL)[0], checkpoint(tmp_path, 2)["model"]
     for name, is_trained in (("0.0.weight", True), ("1.0.weight", False)):  # points, mask
         key = f"head.output_block.{name}"

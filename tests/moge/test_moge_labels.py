@@ -1,0 +1,486 @@
+"""Fine-tuning teaches an exact network nothing.
+
+The analytic street is stored as sensors and renderers store it, converted, and read by train.py
+under own.yaml and by plain.py. Their losses then judge the true geometry of each training view.
+"""
+
+import json
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import cache
+from pathlib import Path
+from unittest import mock
+
+import cv2
+import numpy as np
+import pytest
+import street
+import torch
+import torch.nn.functional as F
+from runs import ROOT, call, log_of, metrics, run, script
+from street_files import degrees, lidar, warnings_in
+from test_moge_train import V2, unwatched  # noqa: F401 - a fixture
+
+from common.images import write_image
+from moge import augment, loss, plain, train, weights
+from moge.dataset import open_data, open_replay
+from moge.formats.agreement import faults_of
+from moge.readers import read_instance, write_instance
+from moge.training import preserve
+from moge.training.loss_table import default_losses, losses_for
+
+SIZE, VIEW = (320, 240), (200, 150)  # of the photo, and of a training view
+HILLS = 300.0
+POSE = np.eye(4)
+POSE[:3, :3] = cv2.Rodrigues(np.radians([-12.0, 0, 0]))[0]  # looks down
+K = np.array([[street.FOCAL, 0, 0.5], [0, street.FOCAL * 4 / 3, 0.5], [0, 0, 1]])
+OWN = ["--config", str(ROOT / "moge/configs/own.yaml")]
+OWN += """data.check=false val.datasets=[] workers=0 accumulation=1 max_steps=1 log_every=1
+    checkpointing=false data.fov_range_relative=[0.8,1] data.image_augmentation=[]""".split()
+OWN.append("data.image_sizes=[[{},{}]]".format(*VIEW))
+# The published alignments take seconds on a CPU. Patches: (level, align_resolution, num_patches)
+GRID, PATCHES = 12, [(4, 6, 8), (16, 5, 32)]
+TRAINERS = ["train", "plain"]
+SMOOTH = ["exact", "far_plane", "phone", "polycam"]
+ROUGH = ["steps", "enlarged", "lidar", "semi_dense"]
+
+
+# ------------------------------------------------------------------------------ the user's files
+
+
+@cache
+def scene(width: int = SIZE[0], height: int = SIZE[1]) -> street.View:
+    return street.view(width, height, POSE, aspect=4 / 3, far=HILLS)
+
+
+def millimetres(depth: np.ndarray, reach: float) -> np.ndarray:
+    return np.rint(1000 * np.where(depth < reach, depth, 0)).astype(np.uint16)
+
+
+def stored_depth(kind: str) -> np.ndarray:
+    depth = scene().depth
+    phone = millimetres(scene(128, 96).depth, 5)
+    steps = 174 / np.rint(174 / depth.clip(max=50))  # a Kinect's, in relation to the pixels
+    is_hit = np.random.default_rng(0).random(depth.shape) < 0.3
+    return {
+        "exact": depth,
+        "far_plane": depth.clip(max=1000),
+        "phone": phone,
+        "enlarged": cv2.resize(phone, SIZE, interpolation=cv2.INTER_NEAREST_EXACT),
+        "steps": millimetres(steps * (street.smooth(depth.shape) < 0.6), 6),
+        "lidar": lidar(depth),
+        "semi_dense": millimetres(np.where(is_hit, depth, 0), 60),
+    }[kind]
+
+
+def write_frame(folder: Path, depth: np.ndarray) -> Path:
+    write_image(folder / "color/0.png", scene().image)
+    (folder / "depth").mkdir()
+    if depth.dtype == np.uint16:
+        cv2.imwrite(str(folder / "depth/0.png"), depth)
+    else:
+        np.save(folder / "depth/0.npy", depth)
+    np.savetxt(folder / "intrinsics.txt", street.intrinsics(*SIZE))
+    return folder
+
+
+def write_polycam(folder: Path) -> Path:
+    """A capture, converted by pi3 as moge asks. The phone moves sideways."""
+    frames = folder / "capture/keyframes"
+    for part in ("cameras", "depth"):
+        (frames / part).mkdir(parents=True)
+    (fx, _, cx), (_, fy, cy), _ = street.intrinsics(*SIZE)
+    for number in range(2):
+        pose = POSE.copy()
+        pose[0, 3] = 0.1 * number
+        write_image(frames / f"images/{number}.jpg", street.view(*SIZE, pose, far=HILLS).image)
+        depth = millimetres(street.view(128, 96, pose).depth, 5)
+        cv2.imwrite(str(frames / f"depth/{number}.png"), depth)
+        camera = {f"t_{i}{j}": it for (i, j), it in np.ndenumerate(pose[:3] * [1, -1, -1, 1])}
+        camera |= {"fx": fx, "fy": fy, "cx": cx, "cy": cy}
+        (frames / f"cameras/{number}.json").write_text(json.dumps(camera))
+    script("pi3/tools/data.py", "convert", frames.parent, folder / "scenes")
+    return folder / "scenes"
+
+
+def convert(source: Path, out: Path, *words) -> str:
+    return script("moge/tools/data.py", "convert", source, out, *words)
+
+
+@pytest.fixture(scope="module")
+def converted(tmp_path_factory):
+    """converted(kind): a data set of one photo with this kind of depth."""
+
+    @cache
+    def make(kind: str) -> Path:
+        folder = tmp_path_factory.mktemp(kind)
+        if kind == "polycam":
+            convert(write_polycam(folder), folder / "set", "--stride", 2)
+        else:
+            words = {"far_plane": ["--max_depth", 999], "steps": ["--depth_scale", 1000]}
+            source = write_frame(folder / "frames", stored_depth(kind))
+            convert(source, folder / "set", *words.get(kind, []))
+        return folder / "set"
+
+    return make
+
+
+@pytest.fixture(scope="module")
+def init(tmp_path_factory) -> Path:
+    """A MoGe-2 with all heads. As for the official one, own.yaml has no section for it."""
+    path = tmp_path_factory.mktemp("init") / "model.pt"
+    torch.manual_seed(0)
+    state = weights.build(V2).state_dict()
+    state["mask_head.output_blocks.1.bias"] += 3
+    torch.save({"model_config": V2, "model": state}, path)
+    return path
+
+
+# ------------------------------------------------------------------------------ the exact network
+
+
+@dataclass
+class Step:
+    """A batch of one view, its true geometry, and the trainer's loss terms for an output."""
+
+    batch: dict
+    true: street.View
+    losses: Callable[[dict], dict]
+
+    def terms(self, **errors: float) -> dict[str, float]:
+        torch.manual_seed(0)  # the same patches
+        terms = self.losses(output(self.true, **errors))
+        return {name: it.item() for name, it in terms.items() if "." not in name and name != "loss"}
+
+
+def output(true: street.View, bend=0.0, zoom=0.0, tilt=0.0, scale=0.0, sky=0.0) -> dict:
+    """What an exact network returns, or one with errors. bend: in the exponent of depth. zoom,
+    scale: relative. tilt: of the normals, in degrees towards the camera. sky: in its mask's logit.
+    """
+    rays = torch.from_numpy(true.rays)
+    is_sky = torch.from_numpy(true.sky)
+    depth = torch.from_numpy(true.depth).clamp(max=HILLS) ** (1 + bend)
+    normal = torch.from_numpy(true.normal).where(~is_sky[..., None], torch.tensor([0, 0, -1.0]))
+    towards = F.normalize((rays * normal).sum(-1, keepdim=True) * normal - rays, dim=-1)
+    logit = torch.where(is_sky, sky - 6.0, 6.0)
+    out = {
+        "points": rays * depth[..., None] * torch.tensor([1 + zoom, 1 + zoom, 1]) / 4,
+        "metric_scale": torch.tensor(4 * (1 + scale)),
+        "normal": F.normalize(normal + np.tan(np.radians(tilt)) * towards, dim=-1),
+        "mask_logit": logit,
+        "mask": logit.sigmoid(),
+    }
+    return {name: value[None] for name, value in out.items()}
+
+
+def likeness(image: np.ndarray, other: np.ndarray) -> float:
+    return np.corrcoef(image[2:-2, 2:-2].ravel(), other[2:-2, 2:-2].ravel())[0, 1]
+
+
+def shown_by(batch: dict, rotations: list[np.ndarray]) -> street.View:
+    """The view that looks most like the batch's image, among these rotations and their mirrors."""
+    image = batch["image"][0].numpy()
+    v, u = (np.indices(image.shape[:2]) + 0.5) / np.reshape(image.shape[:2], (2, 1, 1))
+    rays = np.dstack([u, v, np.ones_like(u)]) @ np.linalg.inv(batch["intrinsics"][0].numpy()).T
+    views = []
+    for rotation in rotations:
+        for side in (1, -1):
+            pose = POSE.copy()
+            pose[:3, :3] = POSE[:3, :3] @ rotation.T * [side, 1, 1]
+            views.append(street.cast(rays, pose, far=HILLS))
+    return max(views, key=lambda view: likeness(view.image, image))
+
+
+class Reached(BaseException):
+    """Ends a run at its first step, with the arguments of `train_step`."""
+
+
+def first_step(trainer, *words) -> tuple:
+    def stop(*arguments):
+        raise Reached(*arguments)
+
+    with mock.patch.object(trainer, "train_step", stop), pytest.raises(Reached) as reached:
+        call(trainer.main, *words)
+    return reached.value.args
+
+
+def step_of_train(data: Path, init: Path, out: Path, listed: list | None) -> Step:
+    rotations, draw_view = [], augment.draw_view
+
+    def recorded(*arguments):
+        camera, rotation = draw_view(*arguments)
+        rotations.append(rotation)
+        return camera, rotation
+
+    words = [*OWN, "--init", init, "--data", data, "--workspace", out, "batch_size=1"]
+    words += [f"preserve={json.dumps(listed)}"] * (listed is not None)
+    with mock.patch.object(augment, "draw_view", recorded):
+        _, (batch,), state, cfg, _ = first_step(train, *words)
+    cfg.loss.sfm["global"].params.align_resolution = GRID
+    for level, grid, count in PATCHES:
+        cfg.loss.sfm[f"patch_{level}"].params.update(align_resolution=grid, num_patches=count)
+    true = shown_by(batch, rotations)
+    state.teacher = state.teacher and (lambda *_: output(true))
+    loss_of = preserve.protected(loss.total_loss, state, cfg, batch, batch["image"], 12, {})
+    return Step(batch, true, lambda out: loss_of(out, batch, cfg.loss))
+
+
+def step_of_plain(data: Path, init: Path, out: Path, listed: list | None) -> Step:
+    words = [data, out, "--init", init, "--label_type", "sfm", "--batch_size", 1]
+    words += ["--accumulation", 1, "--depth_unit", 1]
+    area = (VIEW[0] * VIEW[1],) * 2
+    with mock.patch.dict(plain.PUBLISHED, area=area, workers=0, preserve=listed):
+        _, (batch,), _, _, recipe, *_ = first_step(plain, *words)
+    recipe |= {"align_resolution": GRID, "patches": PATCHES}
+    true = shown_by(batch, [np.eye(3)])
+    if "first_points" in batch:
+        batch |= {f"first_{name}": value for name, value in output(true).items()}
+
+    def losses(out: dict) -> dict:
+        history = []
+        total = plain.compute_loss(lambda *_: out, batch, recipe, history=history)
+        return history[0] | {"loss": total}
+
+    return Step(batch, true, losses)
+
+
+@pytest.fixture
+def step_of(converted, init, tmp_path):
+    def make(trainer: str, kind: str, listed: list | None = None) -> Step:
+        start = {"train": step_of_train, "plain": step_of_plain}[trainer]
+        return start(converted(kind), init, tmp_path / "run", listed)
+
+    return make
+
+
+@pytest.mark.expensive
+@pytest.mark.parametrize("kind", SMOOTH + ROUGH)
+@pytest.mark.parametrize("trainer", TRAINERS)
+def test_an_exact_network_has_nothing_to_learn(trainer, kind, step_of):
+    step = step_of(trainer, kind)
+    true, image, depth = step.true, step.batch["image"][0].numpy(), step.batch["depth"][0].numpy()
+
+    # The labels fit the image
+    moved = [np.roll(true.image, by, axis) for by in (-1, 1) for axis in (0, 1)]
+    assert likeness(true.image, image) > max(0.9, *(likeness(it, image) for it in moved))
+    known = np.isfinite(depth)
+    assert known.mean() > 0.03 and not known[street.inner(true.sky, 2)].any()
+    assert not np.isinf(depth[street.inner(~true.sky)]).any()
+    errors = depth[known] / true.depth[known] - 1
+    assert abs(np.median(errors)) < 0.003
+    assert np.median(np.abs(errors)) < (0.002 if kind in SMOOTH else 0.01)
+    assert street.floating(depth, true.depth, reach=2)[known & (depth < 15)].mean() < 0.002
+
+    # A pixel on an outline shows two surfaces: the network may as well choose the labelled one
+    inside = np.any([street.inner(true.ids == it, 2) for it in np.unique(true.ids)], 0)
+    true.depth = np.where(~inside & (np.abs(depth / true.depth - 1) > 0.05), depth, true.depth)
+
+    # An error of either sign costs more than none, so each minimum is within half of it
+    exact = step.terms()
+    # The published patch loss prefers slightly flatter patches if labels are noisy or moved to the
+    # nearest pixel. There, the global loss must outweigh this.
+    groups = [["global"], ["global", "patch_4", "patch_16", "normal"]]
+    if kind in SMOOTH:
+        groups += [["patch_4"], ["patch_16"], ["normal"]]
+    of_normals = lambda terms: terms["normal_map"] + terms["preserve_normal"]
+    assert exact["metric_scale"] < 0.1 * 0.01**2
+    for sign in (-1, 1):
+        bent = step.terms(bend=0.04 * sign, tilt=3 * sign, sky=3 * sign)
+        zoomed = step.terms(zoom=0.04 * sign, scale=0.1 * sign)
+        assert zoomed["metric_scale"] > exact["metric_scale"]
+        assert of_normals(bent) > of_normals(exact)
+        for names in groups:
+            least, *others = (sum(it[name] for name in names) for it in (exact, bent, zoomed))
+            assert least < min(others), names
+        assert bent["preserve_mask"] > exact["preserve_mask"] == 0
+    out = output(true)
+    logit = out["mask_logit"].requires_grad_()
+    (push,) = torch.autograd.grad(step.losses(out)["loss"], logit)
+    assert not push[0][street.inner(true.sky, 2)].any() and (push <= 0).all()
+
+    # Smooth depth still teaches surfaces. Otherwise the initial weights do.
+    assert (bent["normal_map"] > 0) == (bent["normal"] > 0) == (kind in SMOOTH)
+    assert (bent["preserve_normal"] > 0) == (kind in ROUGH)
+
+
+# ------------------------------------------------------------------------------ normals
+
+
+def sample_of(depth: np.ndarray, folder: Path, *words: str) -> dict:
+    """The whole frame under own.yaml."""
+    write_instance(folder / "0", cv2.imencode(".jpg", scene().image)[1].tobytes(), depth, K)
+    (folder / ".train.txt").write_text("0\n")
+    cfg = options("--data", str(folder), "data.fov_range_relative=[1,1]", *words)
+    return open_data(cfg).read((0, *SIZE))
+
+
+def options(*words: str):
+    cfg = train.parse([*OWN, *words])
+    cfg.loss = losses_for(weights.build(V2), cfg)
+    return cfg
+
+
+def test_accurate_depth_keeps_the_normals_of_fine_ripples(tmp_path):
+    rays = street.pinhole(*SIZE)
+    phase = 2 * np.pi * rays[..., 1] / 0.07  # a period of 16 pixels
+    depth, slope = 2 + 0.015 * np.cos(phase), -0.015 * np.sin(phase) * 2 * np.pi / 0.07
+    true = np.dstack([0 * depth, slope, -depth - rays[..., 1] * slope])
+    true /= np.linalg.norm(true, axis=-1, keepdims=True)
+    found = sample_of(depth, tmp_path, "data.center_augmentation=0")["normal"]
+    assert degrees(np.float32(found), true)[2:-2, 2:-2].mean() < 2
+
+
+def test_the_published_recipe_takes_normals_from_stepped_depth(converted):
+    cfg = train.parse(["--config", str(ROOT / "moge/configs/v2.json")])
+    cfg.data.datasets = options("--data", str(converted("steps"))).data.datasets
+    sample = open_data(cfg).read((0, *VIEW))
+    assert "is_rough" not in sample and np.isfinite(sample["normal"]).any()
+
+
+def test_plain_from_scratch_resizes_depth_by_the_nearest_pixel(converted):
+    samples = plain.Samples(converted("phone"))
+    batch = plain.get_batch(samples, plain.TINY | {"batch_size": 1}, 0, 0)
+    depth = batch["depth"][batch["depth"].isfinite()]
+    assert np.isin(depth, plain.read_depth(samples.folders[0] / "depth.png")).all()
+    assert "is_rough" not in batch
+
+
+@pytest.mark.expensive
+@pytest.mark.parametrize("trainer", TRAINERS)
+def test_without_a_teacher_stepped_depth_trains_the_normals(trainer, step_of):
+    terms = step_of(trainer, "steps", listed=[]).terms()
+    assert terms["normal_map"] > 0 and not any(name.startswith("preserve") for name in terms)
+
+
+@pytest.mark.parametrize("function", [loss.normal_loss, loss.edge_loss])
+def test_surface_losses_skip_only_the_rough_images_of_a_batch(function):
+    torch.manual_seed(0)
+    batch = {"depth": torch.rand(2, 6, 8) + 1, "intrinsics": torch.Tensor(K).expand(2, 3, 3)}
+    out, truth = loss.planes({"points": torch.rand(2, 6, 8, 3)}, batch)
+    both = function(out, truth)["loss"]
+    found = function(out, truth | {"is_rough": torch.tensor([True, False])})["loss"]
+    assert both.all() and found.tolist() == [0, both[1]]
+
+
+@pytest.mark.expensive
+def test_rough_and_smooth_depth_train_on_a_gpu(converted, init, tmp_path):
+    words = [*OWN, "--init", init, "--data", converted("steps"), "--workspace", tmp_path / "run"]
+    words += ["data.image_sizes=[[56,42]]", "preserve=mask", "data.replay=0.5", "batch_size=4"]
+    words += [
+        f"loss.sfm.{it}.params.align_resolution=4" for it in ("global", "patch_4", "patch_16")
+    ]
+    assert "cuda:0" in run(
+        "moge/train.py", *words, f"data.replay_from={converted('exact')}", gpu="h100"
+    )
+    row = metrics(tmp_path / "run")[1]
+    assert row["loss/normal_map"] > 0 and np.isfinite(row["loss/preserve_normal"])
+    words = ["--tiny", "--init", init, "--label_type", "sfm", "--steps", 1, "--batch_size", 1]
+    assert "cuda" in run("moge/plain.py", converted("steps"), tmp_path / "b", *words, gpu="h100")
+
+
+# ------------------------------------------------------------------------------ options
+
+
+@pytest.mark.expensive
+@pytest.mark.parametrize("listed", ["mask", "normal", "metric_scale"])
+@pytest.mark.parametrize("trainer", TRAINERS)
+def test_preserving_one_output_protects_the_others(trainer, listed, step_of):
+    terms = step_of(trainer, "lidar", listed=[listed]).terms(tilt=5, scale=0.1, sky=3)
+    assert all(terms.get(f"preserve_{name}", 0) > 0 for name in ("mask", "normal", listed))
+    assert listed == "metric_scale" or terms["metric_scale"] > 0
+
+
+@pytest.mark.expensive
+@pytest.mark.parametrize("trainer", TRAINERS)
+def test_preserving_the_mask_leaves_the_others_their_labels(trainer, step_of):
+    terms = step_of(trainer, "exact", listed=["mask"]).terms(tilt=5, scale=0.1, sky=3)
+    assert terms["normal_map"] > 0 and terms["metric_scale"] > 0 and terms["mask"] == 0
+    assert not terms.get("preserve_normal") and not terms.get("preserve_metric_scale")
+
+
+@pytest.mark.expensive
+def test_a_mask_alone_needs_no_teacher_and_the_log_says_so(converted, tmp_path):
+    words = ["--init", "small", "--data", converted("exact"), "--workspace", tmp_path]
+    state = first_step(train, *OWN, *words, "data.replay=0", "preserve=mask")[2]
+    assert state.teacher is None
+    assert "not training mask" in log_of(tmp_path) and "distilling" not in log_of(tmp_path)
+
+
+@pytest.mark.parametrize(
+    "key, value",
+    [
+        ("synthetic.normal.weight", 0.5),
+        ("lidar.global.params.sparsity_aware", True),
+        ("sfm.global.params.align_resolution", 32),  # MoGe-1's default
+        ("sfm.patch_4.params.num_patches", 4),
+        ("sfm.normal_map.weight", 0),
+        ("synthetic.normal.function", "normal_loss"),  # likewise
+    ],
+)
+def test_a_typed_key_of_a_loss_changes_only_itself(key, value):
+    section = expected = default_losses(weights.build(V2))
+    *path, last = key.split(".")
+    for name in path:
+        section = section[name]
+    section[last] = value
+    assert options(f"loss.{key}={value}").loss == expected
+
+
+@pytest.mark.parametrize(
+    "words, label",
+    [
+        ("data.replay_from={}", "sfm"),
+        ("data.replay_from={} data.replay_label_type=lidar", "lidar"),
+        ("data.replay_from={} data.replay_label_type=synthetic", "synthetic"),
+        ("data.replay_from=generated", "synthetic"),
+    ],
+)
+def test_a_replayed_folder_counts_as_measured(words, label, converted):
+    folder = converted("lidar")
+    cfg = options("--data", str(converted("exact")), *(it.format(folder) for it in words.split()))
+    own = open_data(cfg)
+    sample = open_replay(own, cfg, folder).read((0, *VIEW))
+    assert sample["label_type"] == label and sample.keys() == own.read((0, *VIEW)).keys()
+    assert sample["depth_mask_fin"][np.isnan(sample["depth"])].any() == (label == "synthetic")
+
+
+# ------------------------------------------------------------------------------ convert and check
+
+
+def test_a_far_plane_is_reported_with_its_remedy(converted, tmp_path):
+    source = write_frame(tmp_path / "frames", stored_depth("far_plane"))
+    convert(source, tmp_path / "set")
+    check = lambda folder: open_data(options("--data", str(folder))).sources[0].check()
+    assert "--max_depth" in check(tmp_path / "set")
+    assert "--max_depth" not in check(converted("far_plane"))
+
+
+@pytest.mark.parametrize("wall", [5, 12, 40])
+def test_a_wall_across_the_street_is_no_far_plane(wall):
+    assert faults_of(scene().depth.clip(max=wall)) == []
+
+
+def test_holes_stored_as_infinity_do_not_become_sky(tmp_path):
+    depth = np.float32(stored_depth("steps") / 1000)
+    convert(write_frame(tmp_path / "frames", np.where(depth > 0, depth, np.inf)), tmp_path / "set")
+    assert np.array_equal(np.isnan(read_instance(tmp_path / "set/frames/0")["depth"]), depth == 0)
+
+
+@pytest.mark.parametrize("size, count", [((130, 130), 1), ((128, 96), 0), ((107, 80), 0)])
+def test_depth_of_another_aspect_ratio_converts_with_a_warning(size, count, tmp_path):
+    said = convert(write_frame(tmp_path / "frames", scene(*size).depth), tmp_path / "set")
+    assert sum("aspect ratio" in line for line in warnings_in(said)) == count
+    assert (tmp_path / "set/frames/0/depth.png").exists()
+
+
+def test_tartanair_has_sky_at_the_largest_float16(tmp_path):
+    folder = tmp_path / "source/env/env/Easy/P000"
+    depth = np.float32([65504, 10000, 100, 0]).repeat(120)[:, None].repeat(640, 1)
+    (folder / "depth_left").mkdir(parents=True)
+    np.save(folder / "depth_left/000000_left_depth.npy", depth)
+    write_image(folder / "image_left/000000_left.png", np.zeros((480, 640, 3), np.uint8))
+    np.savetxt(folder / "pose_left.txt", [[0, 0, 0, 0, 0, 0, 1.0]])
+    convert(tmp_path / "source", tmp_path / "set")
+    (path,) = (tmp_path / "set").rglob("depth.png")
+    found = read_instance(path.parent)["depth"][::120, 0]
+    np.testing.assert_allclose(found, [np.inf, np.inf, 100, np.nan], rtol=1e-3)
