@@ -373,4 +373,5 @@ def test_prepare_neither_repeats_nor_loses_linked_scenes(system, tmp_path):
     tool(system, *words)
     shutil.rmtree(tmp_path / "store")
     assert "set/c" in tool(system, *words)
-    assert trained(system, tmp_path / "out") == ["b", "c"]
+    assert trained(system, tmp_path / "out") == (["b", "c"] if system == "lbm" else ["b"])
+    assert system == "lbm" or (tmp_path / "out/.set_aside/1/c.npy").is_file()
