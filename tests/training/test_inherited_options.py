@@ -101,7 +101,7 @@ def test_a_run_that_was_too_slow_is_not_told_to_lower_its_rate(train, tmp_path):
     words = "--lora 2 --encoder_lr 1e-30 --val.first true --steps 1"
     output = train("moge", tmp_path, *words.split())
     (advice,) = lines_with("Next:", output)
-    assert "train again" in advice and "lr" in advice and "lower" not in advice
+    assert "another learning rate" in advice and "lower" not in advice
     assert "untrained" not in output  # the factors are new, but change nothing at first
 
 
