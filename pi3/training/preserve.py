@@ -45,12 +45,13 @@ def choose_outputs(model: Pi3, sets: RunData, cfg: Config, run: Run) -> None:
     """Completes `cfg.preserve` with the outputs that lack labels. Call this before `Run.decide`."""
     listed = cfg.preserve
     cfg.preserve = outputs_to_preserve(model, sets, cfg, run.saved, run.log.text)
+    chosen = cfg.preserve or []
     if not listed:
-        run.protected(cfg.preserve or [])
+        run.protected(chosen)
         return
-    others = [name for name in _outputs_of(model, cfg) if name not in cfg.preserve]
+    others = [name for name in _outputs_of(model, cfg) if name not in chosen]
     added = run.protected(_unlabelled(others, model, sets, cfg, run.saved, run.log.text))
-    cfg.preserve = [*cfg.preserve, *(name for name in others if name in added)]
+    cfg.preserve = [*chosen, *(name for name in others if name in added)]
 
 
 def protect_outputs(state: TrainState, cfg: Config, run: Run) -> Sequence[str]:

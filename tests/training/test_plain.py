@@ -221,6 +221,7 @@ def out(system, data, tmp_path_factory):
 @pytest.mark.rule
 def test_it_imports_little(system):
     known = {"torch", "numpy", "scipy", "cv2", "PIL", "safetensors", "yaml"}
+    known.add("tabulate")  # optional, and only after Ctrl-C
     for node in ast.walk(ast.parse((ROOT / system / "plain.py").read_text())):
         if isinstance(node, ast.ImportFrom) and node.level:
             assert node.module.split(".")[0] in ("model", "loss", "nets")
