@@ -143,7 +143,7 @@ class MoGeDataset(EpochDataset):
     """
 
     replayed: Sequence[Source] = ()  # only for copies of the train.py of 0.10
-    marks_rough = False  # samples have "is_rough": see `data.rough_normals`
+    marks_rough = False  # samples have "is_rough", True if their depth can give no normals
     skips_rough_normals = True  # the normals of marked samples are unknown
 
     def __init__(self, section: dict | str | Path, seed: int = 0, normals: bool = True, **options):
@@ -235,7 +235,6 @@ class MoGeDataset(EpochDataset):
         normal                            (H, W, 3), NaN where unknown
         intrinsics                        (3, 3), normalised
         is_metric                         whether the depth is in metres
-        is_rough                          unless `rough_normals`: the depth shows no surfaces
         label_type                        the row in the table of losses
         """
         if not self.samples:

@@ -15,7 +15,7 @@ from common.runtime.hidden_files import warn_of_hidden_files
 # They were split among several modules of today, or are code that only earlier programs run
 SPLIT = {
     "common": "commands finished forks former machine earlier.functions earlier.modules rgbd shards"
-    " files.rgbd files.scene_view files.shards",
+    " files.rgbd files.scene_view files.shards scoring.depth_edges",
     "lbm": "unpickle",
     "stereo": "blocks ema",
     "moge": "optimization",

@@ -228,7 +228,8 @@ def test_cameras_as_programs_write_them(tmp_path):
     check_room(readers.read_instance(tmp_path / "out/room/a"))
     for fault in ('{"fx": NaN, "fy": 50, "cx": 31.5, "cy": 23.5}', '{"fx": 50}', "[50, 50]"):
         (source / "camera.json").write_text(fault)
-        with pytest.raises(ValueError, match=r"camera\.json: .*camera matrix"):
+        words = "fx is not a finite number" if "NaN" in fault else "camera matrix"
+        with pytest.raises(ValueError, match=rf"camera\.json: .*{words}"):
             call(tools.main, "convert", source, tmp_path / "out2")
 
 

@@ -455,9 +455,11 @@ def test_a_far_plane_is_reported_with_its_remedy(converted, tmp_path):
     assert "--max_depth" not in check(converted("far_plane"))
 
 
-@pytest.mark.parametrize("wall", [5, 12, 40])
-def test_a_wall_across_the_street_is_no_far_plane(wall):
-    assert faults_of(scene().depth.clip(max=wall)) == []
+@pytest.mark.parametrize(("wall", "slant"), [(5, 0), (12, 0), (40, 0.02)])
+def test_a_wall_across_the_street_is_no_far_plane(wall, slant):
+    """A distant wall needs a slant of a degree: at one constant depth, it equals a far plane."""
+    depth = scene().depth
+    assert faults_of(depth.clip(max=wall * np.linspace(1, 1 + slant, depth.shape[1]))) == []
 
 
 def test_holes_stored_as_infinity_do_not_become_sky(tmp_path):
