@@ -136,7 +136,8 @@ def test_a_protected_output_without_a_loss_is_reported(words, expected):
     lines = []
     state = SimpleNamespace(protected=["normal"], log=SimpleNamespace(text=lines.append))
     preserve.describe_preserved(parse(train, words), state)
-    assert [line.rpartition(":")[0] for line in lines[1:]] == expected
+    faults = [line.rpartition(":")[0] for line in lines[1:]]
+    assert [it.removesuffix(", so it is only distilled") for it in faults] == expected
 
 
 # ------------------------------------------------------------------------------ lbm
