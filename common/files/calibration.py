@@ -75,7 +75,7 @@ def _without_unset(sections: list[Section]) -> list[Section]:
         is_other = has_camera and "cx" not in fields and not is_left(section)
         if is_unset(fields) and (has_matrix(fields) or is_other):
             fields.pop("fx", None)
-        if fields.keys() >= {"r", "g"}:
+        if len(fields.get("r", [])) == len(fields.get("g", [])) == 1:
             fields.pop("baseline", None)
     return sections
 

@@ -244,6 +244,8 @@ def camera_of(section: Section, path: str | Path) -> Camera:
     distortion = [fields.get(name, [0])[0] for name in COEFFICIENTS]
     if any(distortion) and len(fields.get("tangential", [])) == 2:
         distortion[2:4] = fields["tangential"]
+    if any(distortion[2:4]) and "k1" not in fields and "radial" in fields:
+        distortion = _joined_distortion(fields | {"tangential": distortion[2:4]})
     numbers = np.array(fields.get("k", []))
     if "fx" in fields:
         fields = {"fy": fields["fx"], "cx": [np.nan], "cy": [np.nan]} | fields

@@ -52,6 +52,8 @@ def _without_previews(files: dict[str, Path]) -> dict[str, Path]:
         return files
     unreadable = [paths for paths in series.values() if not some_stored(paths)]
     previews = set().union(*unreadable) if len(unreadable) < len(series) else set()
+    if previews:
+        tell_once(f"{min(previews)}: ignored with all files of its kind, which hold no depth")
     return {stem: path for stem, path in files.items() if path not in previews}
 
 
@@ -150,6 +152,7 @@ def resample_depth(depth: np.ndarray, shape: tuple[int, ...]) -> np.ndarray:
     """
     if depth.shape == shape[:2]:
         return depth
+    depth = depth.astype(np.result_type(depth, np.float32), copy=False)  # OpenCV lacks float16
     inverse = 1 / np.where(depth > 0, depth, np.nan)
     is_smooth = np.abs(cv2.Laplacian(inverse, -1)) < 0.02 * inverse
     is_smooth[[0, -1]] = is_smooth[:, [0, -1]] = False  # OpenCV would repeat the border

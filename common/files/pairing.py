@@ -49,10 +49,12 @@ def _choose(image: Path, candidates: list[Path]) -> Path | None:
         return candidates[0] if candidates else None
     folder = candidates[0].parent.name.lower()
     kind = re.search("depth|mask|pose|colou?r|rgb", folder)
+    words = lambda path: set(re.findall("[a-z]+", path.stem.lower()))
     for is_preferred in (
-        lambda path: kind and kind[0] in path.stem.lower(),
+        lambda path: kind and words(path) - words(image) == {kind[0]},
         lambda path: path.stem == image.stem,
-        lambda path: not (MAP_NAME.search(path.stem) or "conf" in path.stem.lower()),
+        lambda path: "conf" not in path.stem.lower(),
+        lambda path: not MAP_NAME.search(path.stem.lower().replace(kind[0] if kind else "", "")),
     ):
         candidates = list(filter(is_preferred, candidates)) or candidates
     chosen = candidates[-1]
@@ -125,12 +127,16 @@ def _group_keys(
     if 1e9 < times.max() < 5e9:  # Unix times are complete
         return one_group
     prefixes = [[it.string[: it.start()] for it in side] for side in (stamps, other_stamps)]
-    if all(_FRACTION.fullmatch(it[1]) for it in stamps):
+    is_constant = all(len(set(side)) == 1 for side in prefixes)
+    # A counter after a recording's start time would mean over 1000 Hz as a fraction of a second
+    interval = np.ptp(times) / 10 ** len(stamps[0][1]) / len(times)
+    is_counter = is_constant and stamps[0][1].isdigit() and 0 < interval < 1e-3
+    if not is_counter and all(_FRACTION.fullmatch(it[1]) for it in stamps):
         clocks = [list(map(_CLOCK.search, side)) for side in prefixes]
         if all(map(all, clocks)):
             keys, other_keys = ([(re.sub(r"\D", "", it[1]),) for it in side] for side in clocks)
             return keys, other_keys
-    if all(len(set(side)) == 1 for side in prefixes):
+    if is_constant:
         return one_group
     parts = [list(map(_parts_of, side)) for side in prefixes]
     anywhere = [set.union(*side) for side in parts]

@@ -9,7 +9,8 @@ from . import lora
 # {name of a weight: [its shape, and its `_probe` in each of _DTYPES]}
 Probes = dict[str, list]
 _DTYPES = (torch.float32, torch.float16, torch.bfloat16)
-_TOLERANCE = 1e-6  # of a weight's norm: a base that was merged on another machine rounds otherwise
+# As shares of a weight's norm. A matrix may hold an earlier adapter, which was rounded to float16
+_TOLERANCE, _MATRIX_TOLERANCE = 1e-6, 1e-4
 
 
 def probes_of(weights: dict[str, Tensor]) -> Probes:
@@ -40,7 +41,8 @@ def fault_of(weights: dict[str, Tensor], factors: dict[str, Tensor], stored: Pro
     for name, (_, exact, *rounded) in found.items():
         gaps = [exact - it for it in stored[name][1:]]
         gaps += [stored[name][1] - it for it in rounded]  # the run began with a rounded copy
-        if min(map(abs, gaps)) > _TOLERANCE * float(weights[name].float().norm()):
+        tolerance = _MATRIX_TOLERANCE if weights[name].ndim == 2 else _TOLERANCE
+        if min(map(abs, gaps)) > tolerance * float(weights[name].float().norm()):
             fault = f"was trained on different base weights: {name} does not match"
             return f"{fault}. Pass the run's initial weights as --input"
     return ""

@@ -50,7 +50,8 @@ def without_scale(pose: np.ndarray, source: object) -> np.ndarray:
     if abs(scale - 1) < 1e-3 or scale <= 0 or not is_pose(pose):
         return pose
     remedy = "the camera positions must be in the depth's unit (see pose_scale)"
-    tell_once(f"WARNING: {source}: removed a scale of {scale:.3g} from the rotations: {remedy}")
+    if abs(scale - 1) > 0.01:  # less may be rounding
+        tell_once(f"WARNING: {source}: removed a scale of {scale:.3g} from the rotations: {remedy}")
     return pose / [scale, scale, scale, 1]
 
 

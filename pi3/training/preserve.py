@@ -44,7 +44,7 @@ _Loss = Callable[..., _Tensors]  # (out, batch, term weights, *extra options)
 def choose_outputs(model: Pi3, sets: RunData, cfg: Config, run: Run) -> None:
     """Completes `cfg.preserve` with the outputs that lack labels. Call this before `Run.decide`."""
     listed = cfg.preserve
-    cfg.preserve = outputs_to_preserve(model, sets, cfg, run.saved, run.log.text)
+    cfg.preserve = outputs_to_preserve(model, sets, cfg, run.saved, run.log.text, per_sequence=True)
     chosen = cfg.preserve or []
     if not listed:
         run.protected(chosen)
@@ -107,12 +107,18 @@ def protected(
 
 
 def outputs_to_preserve(
-    model: Pi3, sets: RunData, cfg: Config, saved: Saved | None, say: Callable[[str], None]
+    model: Pi3,
+    sets: RunData,
+    cfg: Config,
+    saved: Saved | None,
+    say: Callable[[str], None],
+    per_sequence: bool = False,
 ) -> list[str] | None:
     """Returns the outputs that fine-tuning should keep as the initial weights predict them.
 
     This is `cfg.preserve` if it is set. If it is null, a resumed run keeps its stored value, and a
     new run selects each pretrained output that the data has no labels for.
+    per_sequence: also select the scale if only some sequences lack metres.
     """
     outputs = _outputs_of(model, cfg)
     if cfg.preserve is not None:
@@ -124,7 +130,7 @@ def outputs_to_preserve(
     if saved and saved.resumes:
         began_with = saved.record.options.get("preserve") or ()
         return [name for name in began_with if name in outputs] or None
-    return _unlabelled(outputs, model, sets, cfg, saved, say) or None
+    return _unlabelled(outputs, model, sets, cfg, saved, say, per_sequence) or None
 
 
 def _outputs_of(model: Pi3, cfg: Config) -> list[str]:
@@ -140,13 +146,14 @@ def _unlabelled(
     cfg: Config,
     saved: Saved | None,
     say: Callable[[str], None],
+    per_sequence: bool = True,
 ) -> list[str]:
     """Returns those of the `outputs` that a new run has pretrained weights but no labels for."""
     if not (outputs and (saved or cfg.init)) or (saved and saved.resumes):
         return []
     weights = saved.weights if saved else read_network(cfg.init)[0]
     loaded = [name for name in outputs if _is_loaded(model, weights, _HEADS[name])]
-    preserved = [name for name in loaded if not _is_judged(name, sets, cfg)]
+    preserved = [name for name in loaded if not _is_judged(name, sets, cfg, per_sequence)]
     for name in preserved:
         say(f"{_MESSAGES[name]} (disable: preserve=[])")
     return preserved
@@ -166,10 +173,10 @@ def _is_loaded(model: Pi3, weights: dict[str, Tensor], prefixes: tuple[str, ...]
     return all(name in weights and weights[name].shape == own[name].shape for name in own)
 
 
-def _is_judged(output: str, sets: RunData, cfg: Config) -> bool:
+def _is_judged(output: str, sets: RunData, cfg: Config, per_sequence: bool) -> bool:
     if output == "confidence":
         return bool(cfg.sky.ckpt) or "sky" in sets.extra_keys()
-    if any(it.source.is_own and it.source.lacks_metres() for it in sets.trained):
+    if per_sequence and any(it.source.is_own and it.source.lacks_metres() for it in sets.trained):
         return False
     return any(it.source.has_metres() for it in sets.trained)
 

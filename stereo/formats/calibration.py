@@ -38,7 +38,7 @@ FORMS = (
 # Words in a section's name that tell the parts of one rig apart, and not two rigs
 _PART = re.compile(r".|left|right|cam(era)?s?|(un)?rect.*|raw|(in|ex)trinsics?|stereo|projections?")
 _OWN_UNIT = re.compile(" (px|pixels?|m)$")
-_UNIT = r"(?:cm|mm|in|inch|inches|ft)\b"
+_UNIT = r"(?:cm|mm|in(?! [a-z])|inch|inches|ft)\b"
 _OTHER_UNIT = rf"(?i)\bbaseline\W*?(?:{_UNIT}\W*?([\d.,]*\d)|([\d.,]*\d)[ (\[]*{_UNIT}(?! m))"
 # K, doffs, the baseline in metres, the calibrated image size, and a warning about the lens
 _Entry = tuple[np.ndarray, float, float, tuple[int, int] | None, str]
@@ -172,6 +172,8 @@ def _read_entry(
         if camera:
             baselines = [it for it in baselines if not _is_other_rig(it, cameras[0], sections)]
         metres = baseline or _baseline_for(cameras, baselines, text)
+    if metres and not baseline and not any(baseline_of(it) or "bf" in it.fields for it in sections):
+        unknown += f"no value is named baseline, so {metres:g} is taken for it: check that"
     doffs = doffs or _doffs_for(cameras[0], K, sections)
     if not metres and any(any(section.fields.get("p", [])[7:8]) for section in sections):
         remedy = "rotate both images by 90 degrees, and pass the calibration of the rotated images"
@@ -215,7 +217,8 @@ def choose(
     if name:
         found = by_name(found, name)
     found = [each for section in found for each in _rectified(section, rectified)]
-    found = [it for it in found if is_left(it) and not named_size(it)] or found
+    if not any(is_left(it) and named_size(it) == size for it in found):
+        found = [it for it in found if is_left(it) and not named_size(it)] or found
     fitting = [section for section in found if named_size(section) == size]
     sizes = dict.fromkeys(map(named_size, found))
     if len(sizes) > 1 and not fitting:
@@ -269,6 +272,9 @@ def _rectified(camera: Section, rectified: list[Section]) -> list[Section]:
 def _left_cameras(cameras: list[Section]) -> list[Section]:
     """Those cameras that may be the left one, by their names or the translation in their P."""
     cameras = list(filter(is_left, cameras)) or cameras
+    if all(map(is_left, cameras)):
+        cameras = [it for it in cameras if not re.search("raw|unrect", it.name.lower())] or cameras
+        cameras = [it for it in cameras if not OF_COLOUR.search(it.name.lower())] or cameras
     if len({round(camera_of(each)[0][0, 0], 2) for each in cameras}) > 1:
         return cameras
     cameras = [it for it in cameras if not any(it.fields.get("p", [])[3:4])] or cameras

@@ -159,7 +159,7 @@ def _report_reading(pairs: Sequence[Pair]) -> None:
     """Print the unit in which the labels were read, and what FSD's layout cannot store."""
     codecs = Counter(pair.codec for pair in pairs)
     each = some_of([f"{codec} ({plural(count, 'pair')})" for codec, count in codecs.most_common()])
-    if len(codecs) > 1:
+    if len(codecs.keys() - {"value"}) > 1:  # floats may be mixed with any one encoding
         print(f"WARNING: disparities were read as {each}: if they share one unit, pass --codec")
     else:
         print(f"Disparities were read as {each}")

@@ -105,3 +105,14 @@ def test_depth_wins_over_its_preview(preview, depth, tmp_path):
     np.save(folder / f"{depth}.npy", np.full((6, 8), 1.5, np.float32))
     maps = list(list_depths(folder).values())
     assert pair_with([Path("00.jpg")], maps) == [folder / f"{depth}.npy"]
+
+
+@pytest.mark.parametrize("names", [["frame_00", "depth_conf_00"], ["00", "00_depth_mask"]])
+def test_a_map_that_describes_the_depth_is_not_the_depth(names):
+    assert paired(["00"], names) == names[:1]
+
+
+def test_milliseconds_after_the_start_time_of_each_stream():
+    images = [f"20240301_123045_{100000 + 33 * i}" for i in range(90)]
+    depths = [f"20240301_123046_{100004 + 33 * i}" for i in range(90)]
+    assert paired(images, depths) == depths

@@ -364,3 +364,19 @@ def test_conditions_of_a_rotated_photograph_are_upright(tmp_path):
     rotated = wall_conditions(tmp_path / "rotated", is_rotated=True)
     for key, expected in wall_conditions(tmp_path / "upright").items():
         np.testing.assert_allclose(rotated[key], expected, err_msg=key)
+
+
+def test_a_focal_length_in_millimetres_is_not_taken_for_pixels(write):
+    content = {"focal_length": 24, "principal_point": [320, 240], "pixel_size": 0.0048}
+    with pytest.raises(ValueError, match="focal_length"):
+        cameras.read_camera(write(content))
+
+
+def test_a_radial_list_is_joined_with_p1_and_p2(write):
+    content = CAMERA | {"radial": RADIAL} | named("p1 p2", TANGENTIAL)
+    assert cameras.read_camera(write(content)).distortion == pytest.approx(LENS)
+
+
+@pytest.mark.parametrize("other", ["left_raw", "left_color"])
+def test_the_rectified_left_camera_is_preferred(other, write):
+    assert read_stereo(write({other: RAW, "left_rect": RIG})) == pytest.approx(EXPECTED)

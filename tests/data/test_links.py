@@ -375,3 +375,24 @@ def test_prepare_neither_repeats_nor_loses_linked_scenes(system, tmp_path):
     assert "set/c" in tool(system, *words)
     assert trained(system, tmp_path / "out") == (["b", "c"] if system == "lbm" else ["b"])
     assert system == "lbm" or (tmp_path / "out/.set_aside/1/c.npy").is_file()
+
+
+def test_a_pack_keeps_a_scene_that_two_held_out_splits_link_to(tmp_path):
+    write_scenes("stereo", tmp_path, "set/train/a", "store/b")
+    link(tmp_path, {"set/val/b": "store/b", "set/test/b": "store/b"})
+    pack = pack_and_delete("stereo", tmp_path / "set")
+    assert trained("stereo", pack / "val") == trained("stereo", pack / "test") == ["b"]
+
+
+def test_a_held_out_scene_below_a_linked_folder_is_not_trained_on(tmp_path):
+    write_scenes("stereo", tmp_path, "store/a", "store/b")
+    link(tmp_path, {"set/train/all": "store", "set/val/b": "store/b"})
+    assert trained("stereo", tmp_path / "set/train") == ["all/a"]
+    assert packed("stereo", tmp_path / "set/train") == ["all/a"]
+
+
+def test_pairs_are_selected_by_the_name_of_a_link(tmp_path):
+    write_scenes("stereo", tmp_path, "raw/a", "raw/b")
+    link(tmp_path, {"hard/b": "raw/b"})
+    assert list(list_pairs(tmp_path, exclude=["hard"]).names()) == ["raw/a/0"]
+    assert list(list_pairs(tmp_path, index=["hard"]).names()) == ["raw/b/0"]

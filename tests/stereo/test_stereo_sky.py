@@ -23,3 +23,10 @@ def test_a_textured_wall_that_is_taken_for_sky_is_corrected():
     wall = np.random.default_rng(1).integers(30, 220, (32, 66, 3)).repeat(3, 0).repeat(3, 1)
     found = refine(*noisy([wall[:, :-6], wall[:, 6:]], 3), np.zeros((96, 192), np.float32))
     assert np.mean(np.abs(found - 6)[:, 16:] < 0.5) > 0.95
+
+
+def test_a_plain_patch_of_a_near_wall_is_corrected():
+    wall = np.random.default_rng(1).integers(30, 220, (32, 72, 3)).repeat(3, 0).repeat(3, 1)
+    wall[40:60, 100:120] = 128
+    found = refine(*noisy([wall[:, :-20], wall[:, 20:]], 1), np.full((96, 196), 23, np.float32))
+    assert np.mean(np.abs(found - 20)[40:60, 100:120] < 1) > 0.9
