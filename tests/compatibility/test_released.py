@@ -100,6 +100,9 @@ def test_a_run_goes_on(version, system, data, tmp_path):
     # make.py has rounded moge's best weights: if that changes their score, old ones are set aside
     if version in VERSIONS[8:] and system == "moge" and (run / "earlier_1").exists():
         run = run / "earlier_1"
+    if "validation metrics or samples have changed" in (home / "run/log.txt").read_text():
+        assert system in ("moge", "pi3")  # whose metrics 0.17 has redefined
+        run = home / "run/earlier_1"
     assert before == {step: row for step, row in scores(run).items() if step in before}
 
 

@@ -235,7 +235,7 @@ def test_plain_preserves_and_resumes(init, lidar, images, tmp_path, monkeypatch)
     whole = run(lidar, "whole", 3)
     assert whole["recipe"]["protect"] + whole["recipe"]["preserve"] == ALL
     assert difference(whole["teacher"], read_weights(init)[0]) == []
-    run(lidar, "parts", 1)
+    run(lidar, "parts", 2)  # these random weights have no loss on the first sample
     init.unlink()
     assert difference(run(lidar, "parts", 3)["model"], whole["model"]) == []
 

@@ -76,6 +76,7 @@ def rendered(tmp_path_factory):
     cone = trimesh.creation.cone(2, 5, transform=POSE)
     cone.export(here / "cone.obj")
     words = ["--mesh", here / "cone.obj", "--scenes", 1, "--size", "64x64", "--workers", 1]
+    words += ["--seed", 3]  # a pose in which two views show the base
     script("-m", "synth", "mvdiff", here / "data", *words)
     return here / "cone.obj", here / "data" / "con" / "cone_pose000"
 

@@ -121,7 +121,7 @@ def x(home):
 def test_what_the_data_cannot_judge_is_preserved_also_after_a_resume(home, x, tmp_path):
     words = [*JOINT, f"init={x}", "data.folder.metres=false"]
     output = fit(home / "data", tmp_path / "a", *words)
-    assert "distilling confidence" in output and "distilling metric_scale" in output
+    assert "freezing the confidence" in output and "distilling metric_scale" in output
     assert "received no gradient so far" not in output
     terms = [metrics(tmp_path / "a")[step]["loss/preserved_scale"] for step in (1, 2, 3)]
     assert terms[0] < 1e-10 < terms[2]

@@ -469,7 +469,8 @@ def test_scores_are_those_of_what_inference_gives(scenes, tmp_path, monkeypatch)
     depth = np.load(tmp_path / "out" / "cameras.npz")["depth"]
     reader = TartanAir(scenes)
     maps = [reader.depth(reader.read(0, number).depth) for number in range(3)]
-    pairs = evaluation._depth_pairs({"local_points": depth[..., None].repeat(3, -1)}, maps, True)
+    out = {"local_points": depth[..., None].repeat(3, -1)}
+    pairs = evaluation._depth_pairs(out, maps, published=False)
     want = metrics_of.depth_errors(*pairs, "median")
     words = ["--checkpoint", "small", "--kind", "tartanair", "--data", scenes, "--limit", "1"]
     words += ["--metrics", "depth", "--align", "median", "--out", tmp_path / "scores.json"]

@@ -6,7 +6,7 @@ from runs import script
 
 from synth.polygons import complete_normals
 
-SHEET = "v 0 -0.6 -1\nv 0 -0.7 1\nv 0 0.8 0.5\nv 0 0.4 -0.9\nf 1 2 3 4\n"
+SHEET = "v 1 -0.6 0\nv -1 -0.7 0\nv -0.5 0.8 0\nv 0.9 0.4 0\nf 1 2 3 4\n"  # faces the front
 
 
 @pytest.mark.parametrize("size", [1e-7, 1e-15, 1e9])
