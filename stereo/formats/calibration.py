@@ -208,9 +208,7 @@ def choose(
     their sizes differ, raises ValueError.
     """
     around = _by_branch([it for it in sections if not has_camera(it) and named_size(it)])
-    found = numbered(
-        [with_size(it, around(it), is_stereo=True) for it in sections if has_camera(it)]
-    )
+    found = numbered([with_size(it, around(it), True, size) for it in sections if has_camera(it)])
     if not found:
         raise ValueError("neither K nor fx found")
     rectified = list(filter(_has_projection, found))

@@ -380,3 +380,8 @@ def test_a_radial_list_is_joined_with_p1_and_p2(write):
 @pytest.mark.parametrize("other", ["left_raw", "left_color"])
 def test_the_rectified_left_camera_is_preferred(other, write):
     assert read_stereo(write({other: RAW, "left_rect": RIG})) == pytest.approx(EXPECTED)
+
+
+def test_a_rectified_camera_does_not_take_the_size_of_the_raw_images(write):
+    content = {"width": 752, "height": 480, "rectified": RIG}
+    assert read_stereo(write(content)) == pytest.approx(EXPECTED)
