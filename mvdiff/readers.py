@@ -132,8 +132,8 @@ def find_objects(root: Path) -> tuple[list[str], list[Path]]:
         files, folders = storage.list_kinds(root / part)
         if not paths and any(file.startswith("rgb_000_") for file in files):
             return parts, [root]  # the objects themselves
-        paths += [(f"{part}/{name}",) for name in folders]
-    names = [paths[i][0].partition("/")[2] for i in links.distinct(root, paths)]
+        paths += [f"{part}/{name}" for name in folders]
+    names = [path.partition("/")[2] for path in links.distinct_names(root, paths)]
     if not names:  # `Renderings` says what they lack
         names = parts
     return sorted(names), [root, *(root / part for part in parts)]
