@@ -108,6 +108,18 @@ def right_view_disparity(disparity: np.ndarray) -> np.ndarray:
     return result
 
 
+def without_occluded(disparity: np.ndarray) -> np.ndarray:
+    """Drop the sparse disparities (0: unknown) that have a much nearer point next to them.
+
+    After warping to the other view, occluded points show through the gaps of the foreground.
+    """
+    spacing = np.sqrt(disparity.size / max(1, np.count_nonzero(disparity)))
+    radius = min(round(1.5 * spacing), 16)
+    nearest = cv2.dilate(disparity, np.ones((2 * radius + 1, 2 * radius + 1), np.uint8))
+    slope = 0.5  # disparity per pixel that still counts as one surface; KITTI's road has 0.33
+    return np.where(nearest - disparity > slope * radius, 0, disparity)
+
+
 def change_colours(image: np.ndarray, kind: str, factor: float) -> np.ndarray:
     """One change of an image (H, W, 3) uint8 RGB."""
     if kind == "brightness":

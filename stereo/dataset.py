@@ -274,11 +274,10 @@ class StereoDataset(EpochDataset):
         upside_down = upside_down and rng.random() < self.vertical_flip_probability
         truth = read_truth(pair, "right" if flip and pair.right_disparity else "left")
         if flip and not pair.right_disparity:
-            if self.warps_sparse or not is_sparse(truth > 0):
-                truth = augment.right_view_disparity(truth)
-            else:  # occluded points would show through the gaps of the foreground
-                tell_once(f"{source.name}: pairs with only sparse left disparities are not flipped")
-                flip = False
+            has_gaps = is_sparse(truth > 0)
+            truth = augment.right_view_disparity(truth)
+            if has_gaps and not self.warps_sparse:
+                truth = augment.without_occluded(truth)
         if flip:  # what was on the right is on the left, and mirrored
             left, right = right, left
         check_size(pair, truth, left)

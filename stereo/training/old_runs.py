@@ -62,5 +62,5 @@ def trains_to_config_range(run: Run) -> bool:
 
 
 def flips_sparse_labels(run: Run) -> bool:
-    """Whether the run began before 0.17, and so also warps sparse disparities to flip a pair."""
+    """Whether the run began before 0.17, and so keeps occluded points in flipped sparse maps."""
     return run.first_format < 11

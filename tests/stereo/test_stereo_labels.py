@@ -132,13 +132,14 @@ def test_an_exact_network_has_nothing_to_learn(converted, way, same_colours):
 
 
 @pytest.mark.expensive
-def test_only_dense_labels_are_flipped_by_warping(converted, same_colours):
+def test_flipping_drops_only_a_few_sparse_labels(converted, same_colours):
     _, dataset = own_data(converted, "--data.stereo_augmentation=true", "--data.flip_probability=1")
-    is_mirrored = lambda sample: origin_of(sample["left_image"])[0][0] < 0
     sample = dataset.read(0)
-    assert is_mirrored(sample) == (sample["disparity_mask"].mean() > 0.1)
+    assert origin_of(sample["left_image"])[0][0] < 0  # mirrored
     dataset.warps_sparse = True  # as in a resumed run of 0.16
-    assert is_mirrored(dataset.read(0))
+    every = dataset.read(0)["disparity_mask"]
+    kept = sample["disparity_mask"].sum() / every.sum()
+    assert kept == 1 if every.mean() > 0.1 else 0.8 < kept < 1
 
 
 # ------------------------------------------------------------------------------ the unit

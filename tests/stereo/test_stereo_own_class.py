@@ -197,7 +197,6 @@ def test_maps_follow_their_views(name, file, monkeypatch):
     """The images are cut by the nearest pixel here, so that they equal their copies."""
     cut = lambda image, matrix, crop: augment.cv2.warpAffine(image, matrix, crop[::-1], flags=16)
     monkeypatch.setattr(augment, "cut_image", cut)
-    monkeypatch.setattr("stereo.dataset.StereoDataset.warps_sparse", True)  # as in runs of 0.16
     moves = [*MOVES, "right_perturbation"]
     least = 0.9 if name == "Lidar" else 0.98  # between its points, edges are a guess
     carried = 0
