@@ -263,24 +263,25 @@ def train_step(*arguments, steps=[], train_step=train_step):
 
 
 def interrupt_plain(name: str, steps: int, tmp_path, tmp_path_factory) -> str:
-    """The last line of a plain.py that is interrupted after so many steps."""
+    """The output of a plain.py that is interrupted after so many steps."""
     plain = test_plain.copy_alone(name, tmp_path, PRESS.format(steps))
     data = test_plain.generated(tmp_path_factory, name)
     output = runs.run(plain, data, tmp_path / "out", "--tiny", "--steps", STEPS, code=130)
     assert "Traceback" not in output and output.count("interrupted") == 1
-    return output.splitlines()[-1]
+    return output
 
 
 @pytest.mark.expensive
 @each("moge")
 def test_plain_names_the_last_saved_step(name, tmp_path, tmp_path_factory):
-    assert re.search(r"step 1\b.*resume", interrupt_plain(name, 1, tmp_path, tmp_path_factory))
+    output = interrupt_plain(name, 1, tmp_path, tmp_path_factory)
+    assert re.search(r"saved step 1\n.*resumes", output)
 
 
 @repetition
 @only("moge")
 def test_plain_before_its_first_save(name, tmp_path, tmp_path_factory):
-    assert not re.search(r"\d", interrupt_plain(name, 0, tmp_path, tmp_path_factory))
+    assert not re.search(r"saved step \d", interrupt_plain(name, 0, tmp_path, tmp_path_factory))
 
 
 @pytest.mark.expensive

@@ -192,4 +192,4 @@ def test_a_bug_in_the_load_of_plain(name, workers, has_traceback, tmp_path, tmp_
     line = plant(plain, "load")
     words = [plain, test_plain.generated(tmp_path_factory, name), tmp_path / "out", "--tiny"]
     output = run(*words, code=None, **asking(has_traceback))
-    assert_named(output, "plain.py", line, has_traceback)
+    assert_named(output, "plain.py", line, has_traceback=True)

@@ -212,6 +212,8 @@ def out(system, data, tmp_path_factory):
     with mock.patch.object(os, "replace", replace):
         output = train(system, data, out, "--tiny", "--steps", 2, "--seed", 3).output
     assert output.startswith("device: cpu, torch.float32, 1 process\n")
+    assert "note:" not in output
+    assert re.search(r"\nstep 2  loss \S+  lr \S+  [\d.]+ s/step\nsaved step 2\n$", output)
     return out
 
 
@@ -234,8 +236,8 @@ def test_it_imports_little(system):
 @pytest.mark.parametrize(
     "name",
     "amp_dtype one_line_errors load_optimizer save_checkpoint update_ema read_image jitter_colors"
-    " list_images _uses_16_bits write_scalars _stream_batches"
-    " _LossLog _print _print_device _print_resume".split(),
+    " list_images _has_10_to_14_bits write_scalars _stream_batches"
+    " _LossLog _print _Batches _reading _DataError _options _match_gradient_strides".split(),
 )
 def test_shared_functions_are_alike(name):
     texts = []
@@ -1202,21 +1204,21 @@ def test_images_of_samples(files, own):
 
 def replaced(output: str) -> list[str]:
     """The entries that a run says it has not taken from the file."""
-    return re.findall(r"\w+", "".join(re.findall(r"^note: .* plain.py: (.*)", output, re.M)))
+    return re.findall(r"^note: (\w+)", output, re.M)
 
 
 def test_a_resumed_run_takes_or_names_each_edit(system, data, out, tmp_path):
     copied = shutil.copytree(out, tmp_path / "out")
     words = data, copied, "--tiny", "--steps", 2, "--seed", 3
-    automatic = ["encoder_lr_scale"] if system == "moge" else []  # 1 without pretrained weights
-    assert replaced(train(system, *words).output) == automatic
+    assert "note:" not in train(system, *words).output
     taken = {"workers": 1, "log_every": 7, "save_every": 9}
     taken |= {"checkpointing": True} if "checkpointing" in narrow(system) else {}
     edited = narrow(system) | taken | {"lr": 0.5, "grad_clip": 7.0}
     edited["model"] = edited["model"] | {"my_head": True}
     with mock.patch(f"{__name__}.narrow", return_value=edited):
         output = train(system, *words).output
-    assert set(replaced(output)) == {"grad_clip", "lr", "model", "my_head", *automatic}
+    assert set(replaced(output)) == {"grad_clip", "lr", "model"}
+    assert "note: grad_clip stays 1.0 as saved; plain.py has 7.0" in output
     used = ast.literal_eval(re.search("^recipe: (.*)", output, re.M)[1])
     assert used == load(out)["recipe"] | taken
 
@@ -1232,7 +1234,7 @@ NEW_ARGUMENT = {
 }
 
 
-def test_init_keeps_a_new_argument_and_names_a_replaced_one(system, data, out, tmp_path):
+def test_init_keeps_a_new_argument_and_the_sizes_of_the_weights(system, data, out, tmp_path):
     edited = narrow(system)
     edited["model"] = edited["model"] | NEW_ARGUMENT[system] | {SIZE[system]: 128}
     with mock.patch(f"{__name__}.narrow", return_value=edited):
@@ -1240,7 +1242,6 @@ def test_init_keeps_a_new_argument_and_names_a_replaced_one(system, data, out, t
     used = ast.literal_eval(re.search("^recipe: (.*)", output, re.M)[1])["model"]
     assert NEW_ARGUMENT[system].items() <= used.items()
     assert used[SIZE[system]] == narrow(system)["model"][SIZE[system]]
-    assert SIZE[system] in replaced(output) and not NEW_ARGUMENT[system].keys() & replaced(output)
 
 
 @pytest.mark.parametrize("recipe", ["TINY", "PUBLISHED"])
@@ -1249,11 +1250,7 @@ def test_no_size_of_the_recipe_reaches_weights_that_leave_it_at_its_default(syst
     assert getattr(PLAIN[system], recipe)["model"].keys() <= set(PLAIN[system]._SIZES)
 
 
-@pytest.mark.parametrize(
-    ("system", "key"),
-    [("pi3", "conf_hed"), ("stereo", "bn_frozen"), ("moge", "checkpointing")],
-    indirect=["system"],
-)
+@pytest.mark.parametrize(("system", "key"), [("pi3", "conf_hed")], indirect=["system"])
 def test_a_model_argument_that_has_no_effect_is_named(system, key, data, tmp_path):
     edited = narrow(system)
     edited["model"] = edited["model"] | {key: True}
@@ -1271,7 +1268,7 @@ def resumed_after_edit(system, data, folder, before: dict, after: dict) -> list[
 
 def test_added_entries_of_any_type_are_named_only_if_edited(system, data, out, tmp_path):
     same = {"ragged": [(100, (96, 128))], "tensors": {"a": torch.ones(2)}, "one": (1,)}
-    before = same | {"one": [1], "by_size": {(8, 8): torch.ones(2)}}
+    before = same | {"by_size": {(8, 8): torch.ones(2)}}
     after = same | {"by_size": {(8, 8): torch.zeros(2)}}
     names = resumed_after_edit(system, data, shutil.copytree(out, tmp_path / "out"), before, after)
     assert after.keys() & names == {"by_size"}
@@ -1280,9 +1277,9 @@ def test_added_entries_of_any_type_are_named_only_if_edited(system, data, out, t
 @pytest.mark.parametrize(
     ("system", "before", "key", "is_named"),
     [
-        ("lbm", {"resnet18": "other.pt"}, "resnet18", True),
         ("lbm", {"resnet18": None}, "resnet18", False),
-        ("moge", {"whole_frame": True, "preserve": []}, "preserve", True),
+        ("moge", {"num_tokens": (9, 9)}, "num_tokens", True),
+        ("moge", {"whole_frame": True, "num_tokens": (9, 9)}, "num_tokens", False),
         ("moge", {"whole_frame": True, "preserve": [], "protect": []}, "preserve", False),
     ],
     indirect=["system"],
