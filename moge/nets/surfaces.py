@@ -31,6 +31,8 @@ def is_rough(depth: np.ndarray, K: np.ndarray) -> bool:
             return True
         slope = jump * abs(focal) * lines.shape[1]
         steps = (slope > 0.5) & (jump < 0.05) & (beside < jump / 4)
+        is_repeated = ~(jumps[:, 2:] > 0).any(0)  # the next column is a copy, as in enlarged depth
+        steps |= (slope > 0.05) & (jump < 0.05) & known & is_repeated
         sloping = max((known & (jump > 0)).sum(), known.sum() / 5)  # so that wide steps count too
         if steps.sum() > _STEPS * sloping:
             return True

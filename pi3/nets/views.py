@@ -95,6 +95,8 @@ def is_rough(depth: np.ndarray, focal: float) -> bool:
         if known.sum() <= 0.02 * known.size:
             return True
         steps = (jump * focal > 0.5) & (jump < 0.05) & (beside < jump / 4)
+        is_repeated = ~(jumps[..., 2:] > 0).any(1, keepdims=True)  # a copied column: enlarged depth
+        steps |= (jump * focal > 0.05) & (jump < 0.05) & known & is_repeated
         sloping = max((known & (jump > 0)).sum(), known.sum() / 5)  # so that wide steps count too
         if steps.sum() > _STEPS * sloping:
             return True
