@@ -396,3 +396,10 @@ def test_pairs_are_selected_by_the_name_of_a_link(tmp_path):
     link(tmp_path, {"hard/b": "raw/b"})
     assert list(list_pairs(tmp_path, exclude=["hard"]).names()) == ["raw/a/0"]
     assert list(list_pairs(tmp_path, index=["hard"]).names()) == ["raw/b/0"]
+
+
+def test_a_folder_of_real_and_linked_scenes_selects_both(tmp_path):
+    write_scenes("stereo", tmp_path, "raw/a", "raw/b", "hard/c")
+    link(tmp_path, {"hard/b": "raw/b"})
+    assert list(list_pairs(tmp_path, exclude=["hard"]).names()) == ["raw/a/0"]
+    assert list(list_pairs(tmp_path, index=["hard"]).names()) == ["hard/c/0", "raw/b/0"]
