@@ -476,9 +476,9 @@ def each(change: Callable[[View], dict]) -> Callable[[Frames, int], Frames]:
 
 
 def others(part: str, what: str, errors: tuple[str, ...] = ()) -> list[Reading]:
-    """Returns the hypotheses (`Reading`) that each view's field `part` belongs to another frame.
+    """Returns the ways in which `part`, such as "depth", may be paired with the wrong images.
 
-    They cover offsets of up to 3 frames, reversed order and alphabetical order.
+    Each `Reading` undoes one: an offset of up to 3 frames, reversed order or alphabetical order.
     what: the start of the fault's message, such as "depth is".
     """
 
@@ -749,7 +749,8 @@ def search(
     numbers = [match.a for match in matches]
     numbers = numbers or np.linspace(0, count - 1, min(count, 8)).astype(int).tolist()
     fits = lambda errors: (errors > np.log(0.01)).sum() <= len(errors) / 2
-    is_unit = lambda by: not 0 < abs(np.log(by)) < 1  # else the focal length may be wrong
+    # A correction by less than a factor of 2.7 may be due to the focal length instead of the unit
+    is_unit = lambda by: not 0 < abs(np.log(by)) < 1
     found, factor = [], 1.0
     seen = see(frames, matches)
     posed = in_pairs(seen, moves(frames, matches))

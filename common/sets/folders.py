@@ -155,7 +155,7 @@ def _remap(
     """Resamples an image or depth map from (`K`, `distortion`) to the pinhole camera `new_K`."""
     size = picture.shape[1::-1]
     x, y = cv2.initUndistortRectifyMap(K, distortion, np.eye(3), new_K, size, cv2.CV_32FC1)
-    if K[0, 1]:  # OpenCV ignores the skew of the first camera
+    if K[0, 1]:  # add the skew of `K`, which initUndistortRectifyMap ignores
         x += np.float32(K[0, 1] / K[1, 1]) * (y - np.float32(K[1, 2]))
     if picture.ndim > 2:
         return cv2.remap(picture, x, y, cv2.INTER_LINEAR)

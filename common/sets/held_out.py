@@ -50,7 +50,7 @@ def is_other_val(
     """
     if not val or earlier:
         return not val or val not in earlier
-    with suppress(ValueError):  # too few known samples
+    with suppress(ValueError):  # `by_rule` raises if too few samples are converted to split
         if by_rule() < held:
             return True
     return val > size

@@ -1,4 +1,4 @@
-"""Downloads weights from Hugging Face. Every option that names weights accepts:
+"""Downloads weights from Hugging Face. Except in plain.py, options that name weights accept:
 
     owner/name                    the model's weights file, see ALL_FILES
     owner/name@revision           the same at a branch, a tag or a commit

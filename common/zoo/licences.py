@@ -22,8 +22,8 @@ TEXT = "license_text"
 FILE = "LICENSE"  # the licence file in a folder to upload
 _FILES = re.compile(r"((?i:licen[cs]e|copying)|NOTICE|LICEN[CS]E[-_][\w-]+)(\.(md|txt|rst))?")
 _HEADER = re.compile(r"\s*---[ \t]*\n(.*?)^---[ \t]*$", re.DOTALL | re.MULTILINE)
-# {licence with a text in licence_texts/: name prefix of the origins that this text covers}.
-# An MIT text names its copyright holder, so ours covers only the included weights.
+# Licence texts in licence_texts/, for ancestor weights that come without one. Each is added only if
+# the ancestor's name starts with this prefix: our MIT text names us, so it fits only our weights.
 _COPIED = {"mit": "the included ", "apache-2.0": ""}
 # From the least restrictive to the most; see `_rank` for any other
 TITLES = {

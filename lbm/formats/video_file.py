@@ -192,7 +192,7 @@ def encoded(
 
 
 def pickled(videos: Iterable[tuple[str, dict]]) -> Iterator[bytes | memoryview]:
-    """Yields the pickle bytes of videos that are already in memory, without JSON metadata."""
+    """Yields the pickle opcodes that add each (name, video) to the dictionary being written."""
     for name, video in videos:
         yield _without_stop(name, 4)
         yield _without_stop(video, 4)

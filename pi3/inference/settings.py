@@ -108,7 +108,7 @@ def find_table(
 
 
 def _digest(reader: "Reader") -> str:
-    """Hashes the number of sequences and their names, independently of the data set's location."""
+    """Hashes the number of sequences and the first 1,000 names, but not the data set's path."""
     names = [reader.name(item) for item in range(min(len(reader), _NAMES))]
     return hashlib.sha256(repr((len(reader), names)).encode()).hexdigest()[:16]
 

@@ -136,10 +136,10 @@ def memory_of(model: FoundationStereo, size: tuple[float, float]) -> float:
 def fitting_scale(
     model: FoundationStereo, size: tuple[int, int], scale: float | None = None
 ) -> float:
-    """Returns `scale` if given, else the largest scale up to 1 that fits in memory.
+    """Returns the factor by which to resize images of `size` (H, W) for inference.
 
-    Raises ValueError if there is too little memory for the given `scale`, or for a --max_disp above
-    the range that the weights were trained for.
+    That is `scale` if given, else the largest factor up to 1 that fits in memory. Raises ValueError
+    if `scale` does not fit, or if --max_disp was raised so far that no factor does.
     """
     free = free_memory(model.device)
     fitting = scale or 1.0
