@@ -94,6 +94,10 @@ def measuring():
         measured.pop()
 
 
+def note(what: str, difference: float) -> None:
+    """Is told each relative difference. Does nothing unless report.py replaces it."""
+
+
 def close(
     got, want, atol: float = 0.0, rtol: float = 0.0, scale_tol: float = 0.0, what: str = ""
 ) -> None:
@@ -112,6 +116,8 @@ def close(
     )
     top = np.abs(want[finite]).max(initial=0.0)
     error = np.abs(got[finite] - want[finite])
+    if top:
+        note(what, error.max() / top)
     allowed = atol + rtol * np.abs(want[finite]) + scale_tol * top
     off = ~(error <= allowed)
     if measured:

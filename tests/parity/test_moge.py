@@ -93,7 +93,7 @@ def align_solvers(case, z, tmp_path):
                     total = total + shift.sum() * (0.5 if "scale" in parts else 1)
                 return torch.autograd.grad(total, leaf)[0].numpy()
 
-            match_gradient(gradient, z[name], what)
+            match_gradient(gradient, z[name], f"gradient of {what}")
 
 
 def near_ties(p, g, w, trunc, shifted, m: int) -> list[tuple[int, int]]:
@@ -140,9 +140,11 @@ def match_gradient(run, want: np.ndarray, what: str) -> None:
         calls.clear()
         return float(np.abs(run() - want).max())
 
-    bound = 2e-3 * max(float(np.abs(want).max()), 1e-30)
+    top = max(float(np.abs(want).max()), 1e-30)
+    bound = 2e-3 * top
     with mock.patch.object(alignment, "find_anchor", recorded):
         worst = error()
+        golden.note(f"{what}, ties unresolved", worst / top)
         for call, arguments in enumerate(list(calls) if worst > bound else []):
             for m in arguments[2].any(1).nonzero()[:, 0].tolist():
                 for pair in near_ties(*arguments, m):
@@ -156,7 +158,9 @@ def match_gradient(run, want: np.ndarray, what: str) -> None:
                     else:
                         chosen[call, m] = before
                     if worst <= bound:
+                        golden.note(what, worst / top)
                         return
+    golden.note(what, worst / top)
     close(worst, 0.0, atol=bound, what=f"{what}, largest error")
 
 
@@ -367,7 +371,8 @@ def model_forward(case, z, tmp_path):
     close(grad, z["grad_image"], scale_tol=2e-3, what="gradient of the image")
     floor = 1e-6 * max(case["grad_norms"].values())
     for name, value in case["grad_norms"].items():
-        close(gradients[name].norm(), value, atol=2e-3 * max(value, floor), what=f"norm of {name}")
+        what = f"norm of the gradient of {name}"
+        close(gradients[name].norm(), value, atol=2e-3 * max(value, floor), what=what)
 
 
 def infer_post(case, z, tmp_path):
@@ -463,7 +468,7 @@ def train_trajectory(case, z, tmp_path):
             weights = spec["weights"].items()
             parts = np.stack([found[name].detach().numpy() / w for name, w in weights], 1)
             theirs = np.array(entry["parts"])[:, : parts.shape[1]]
-            close(parts, theirs, rtol=loose, atol=1e-4, what=f"step {step} parts")
+            close(parts, theirs, rtol=loose, atol=1e-4, what=f"step {step} loss terms")
         close(total, want["loss"], rtol=loose, what=f"step {step} loss")
         norm = nn.utils.clip_grad_norm_(model.parameters(), spec["clip_norm"]).item()
         what = f"step {step} gradient norm"

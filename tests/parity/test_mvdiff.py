@@ -97,7 +97,7 @@ def check_norms(got: dict, want: dict) -> None:
     """Within 1e-3; below 1e-6 both count as zero (queries and keys of attention to one token)."""
     for name, value in want.items():
         if max(got[name], value) >= 1e-6:
-            assert abs(got[name] - value) <= 1e-3 * value + 1e-7, (name, got[name], value)
+            close(got[name], value, atol=1e-7, rtol=1e-3, what=f"norm of the gradient of {name}")
 
 
 def number(text: str) -> float:

@@ -237,7 +237,7 @@ def check_loss_parts(out, truth, mask, top, want, tolerance):
             pred = out["preds"][int(key.removeprefix("iter_"))]
             alone = {"init": out["init"], "preds": [pred]}
             got = loss.foundation_stereo_loss(alone, truth, mask, top, init_weight=0.0)
-        close(got, value, rtol=tolerance, what=key)
+        close(got, value, rtol=tolerance, what=f"loss of {key}")
 
 
 def check_gradients(model, want, norm_tolerance, sample_tolerance):
@@ -252,10 +252,10 @@ def check_gradients(model, want, norm_tolerance, sample_tolerance):
     for name, entry in want["grads"].items():
         grad = model.get_parameter(name).grad
         rtol = max(norm_tolerance, 1e-2) if name.endswith("temperature") else norm_tolerance
-        close(grad.norm(), entry["norm"], rtol=rtol, what=name)
+        close(grad.norm(), entry["norm"], rtol=rtol, what=f"norm of the gradient of {name}")
         count = len(entry["sample"])
         sample = grad.reshape(-1)[:: max(1, grad.numel() // count)][:count]
-        close(sample, entry["sample"], scale_tol=sample_tolerance, what=f"sample of {name}")
+        close(sample, entry["sample"], scale_tol=sample_tolerance, what=f"gradient of {name}")
 
 
 # ------------------------------------------------------------------------------ parts

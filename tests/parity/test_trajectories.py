@@ -18,6 +18,7 @@ mvdiff_image   xxlong0/Wonder3D d894f82, train_mvdiffusion_image.py. Accumulatio
 import json
 from pathlib import Path
 
+import golden
 import numpy as np
 import pytest
 import runs
@@ -70,6 +71,7 @@ def test_training_follows_the_official_trainer(case: str, tmp_path: Path, tmp_pa
         errors = differences(name, got[name], want[name])
         summary = f"{name}: off by up to {errors.max():.1e}, {limit:.0e} is allowed"
         print(summary)
+        golden.note(name, errors.max())
         if not (within := errors <= limit).all():
             faults.append(f"from step {within.argmin() + 1}, {summary}")
     assert not faults, "\n".join(faults)
