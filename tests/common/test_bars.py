@@ -96,11 +96,20 @@ def test_a_command_is_never_silent_unless_it_makes_steps(hurried, capsys, monkey
 
 
 def test_many_short_bars_leave_a_line(hurried, capsys):
+    """The silence counts from the last line, and the total from the start of the command."""
+    hurried(100)
+    last_line_at = []
     with bars.heartbeat():
-        for name in "abc":
-            with progress_bar(None, name, 5, unit="frame"):
+        for done, name in enumerate("abcdef"):
+            with progress_bar(None, name, 9, unit="frame") as bar:
+                bar.update(done)
                 hurried(12)
-    assert capsys.readouterr().err == "c: 0 of 5 frames, 00:36 elapsed in total\n"
+            last_line_at.append(bars._state["line"])
+    assert last_line_at == [0, 0, 136, 136, 136, 172]
+    assert re.sub(r", \S+ left", "", capsys.readouterr().err).splitlines() == [
+        "c: 2 of 9 frames, 00:36 elapsed in total",
+        "f: 5 of 9 frames, 01:12 elapsed in total",
+    ]
 
 
 def test_a_terminal_shows_a_long_phase_and_erases_it(hurried, capsys, monkeypatch):

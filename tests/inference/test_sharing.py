@@ -235,7 +235,11 @@ def test_lbm_names_what_the_official_demos_do_otherwise(tmp_path):
     def told(config: dict, inference: dict) -> str:
         content = {"model": {"a": torch.ones(1)}, "config": config, "inference": inference}
         torch.save(content, tmp_path / "in.pt")
-        return convert("lbm", tmp_path / "in.pt", tmp_path / "lbm.pt")
+        output = convert("lbm", tmp_path / "in.pt", tmp_path / "lbm.pt")
+        stored = torch.load(tmp_path / "lbm.pt", weights_only=True)
+        assert stored.get("config", {}) == config and stored.get("inference", {}) == inference
+        torch.testing.assert_close(stored["model"], content["model"], rtol=0, atol=0)
+        return output
 
     assert "set_memory_size(20)" in told({}, {})
     assert "set_memory_size(48)" in told({}, {"memory_size": 48})
@@ -243,7 +247,7 @@ def test_lbm_names_what_the_official_demos_do_otherwise(tmp_path):
     assert "set_memory_size" not in same and "call online_forward on it too" in same
     output = told({"visibility_threshold": 0.5, "spatial_penalty": 100}, {})
     assert "model.visibility_treshold = 0.5" in output and "removed in cf39292" in output
-    assert "config:" not in output
+    assert "spa_corr_thre: 100" in output and "config:" not in output
 
 
 @pytest.mark.parametrize(

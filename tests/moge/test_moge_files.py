@@ -282,6 +282,11 @@ def test_scenes_without_a_scale_are_not_called_metric(tmp_path, capsys):
     (source / "scene.json").write_text('{"metric": false}')
     call(tools.main, "convert", source, tmp_path / "out")
     assert "(unknown scale): leave depth_unit unset" in capsys.readouterr().out
+    call(tools.main, "convert", room(tmp_path / "scaled"), tmp_path / "out")
+    for name, is_metric, unit in (("room", False, None), ("scaled", True, 1.0)):
+        instance = readers.read_instance(tmp_path / "out" / name / "a")
+        assert instance["metric"] is is_metric
+        assert readers.unit_of(instance, None) == unit
 
 
 def test_a_data_set_grows_and_keeps_its_split(tmp_path, capsys):

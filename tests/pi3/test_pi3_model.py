@@ -100,10 +100,18 @@ def test_rotary_products_depend_on_differences_of_positions_only():
 
 
 def test_rope_angles_can_be_rounded_as_published():
+    """The official code rounds position x frequency to bfloat16, and then takes cosine and sine."""
     positions = token_positions(37, 37, 5)
-    exact, _ = rope_tables(positions, 64, dtype=torch.bfloat16)
-    rounded, _ = rope_tables(positions, 64, dtype=torch.bfloat16, angles="activation")
+    exact = positions[:, :, None] * 100 ** (-torch.arange(0, 32, 2).double() / 32)
+    rounded = exact.bfloat16().double()
     assert (exact - rounded).abs().max() > 0.05
+    for options, angles in (({}, exact), ({"angles": "activation"}, rounded)):
+        row, column = angles.split(1, dim=1)
+        turns = torch.cat((-row, row, -column, column), -1)
+        cos, sin = rope_tables(positions, 64, dtype=torch.bfloat16, **options)
+        assert cos.dtype == sin.dtype == torch.bfloat16
+        assert (cos - turns.cos()).abs().max() < 2**-8  # one step of bfloat16 below 1
+        assert (sin - turns.sin()).abs().max() < 2**-8
 
 
 def test_bad_sizes_are_named():
