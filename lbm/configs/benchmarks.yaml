@@ -1,6 +1,5 @@
 # The protocols of `eval.py --benchmark NAME`. common/scoring/benchmarks.py explains the keys.
-# Videos are resized to 256 x 256; metrics are averaged over videos, in per cent.
-# The videos are then enlarged to the network's 384 x 512. It runs in float32, without a support grid.
+# docs/benchmarks.md describes the protocols.
 shared:
   unit: videos
   options:

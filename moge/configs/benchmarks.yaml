@@ -3,12 +3,7 @@
 #   views       how each set is evaluated: KEYS in eval.py
 #   all_views   extra KEYS, for every set
 #   images      number of images per set; default: the length of its index
-# Metrics are averaged over images, then over sets; in per cent, or degrees for fov_x.
-#
-# Each image is warped to a centred view of its set's size. The network does not get the true camera, and its
-# mask is ignored. Depth beyond 1000 times the 1 % quantile is dropped. Scale and shift are L1 fits on 64 x 64
-# samples, weighted by inverse distance; metric points are still shifted. As in the official code, negative
-# aligned depth passes `delta1`.
+# docs/benchmarks.md describes the protocols.
 shared:
   unit: images
   count: null                     # counted per set: see `images`

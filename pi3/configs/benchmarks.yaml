@@ -7,30 +7,7 @@
 #   frames       total number of frames in all sequences
 #   lost_poses   the protocol itself skips sequences with missing poses
 #   cameras      whether the data has poses and intrinsics
-# With `pose`, a generator with seed 42 samples `views` frames of each sequence in turn, and all pairs
-# are pooled. Otherwise every stride-th frame is used, and metrics are averaged over sequences
-# (for depth, weighted by the number of valid pixels).
-#
-# All frames of a sequence go through the network together, in bfloat16, at the size of the first frame.
-# Images are 518 pixels wide for points; for poses and depth 512, then resized to 504.
-# - Angles: one generator samples the frames of all sequences in turn, also of those without images, so their
-#   order matters.
-# - Trajectories: RMSE after a similarity fit; RPE between consecutive frames.
-# - Points: a similarity fit on all valid pixels, then ICP within 0.1 (DTU: 100). As in the official code,
-#   both focal lengths of the ground truth are scaled by the larger factor, which is 0.9 % off at 640 x 480.
-# - Video depth: cubic resizing to the size of the ground truth; one L1 fit for each sequence. Sintel and Bonn
-#   count up to 70 m, and Sintel's prediction is clipped there. The fit uses at most a million pixels
-#   (`--align_pixels`), which changes AbsRel by about 0.00001 and saves minutes per sequence.
-# - CO3D: the test frames of sequences with a viewpoint quality above 0.5 and at least 50 such frames. They
-#   come from `CATEGORY_test.jgz`, if recons_eval's `prepare_co3dv2.py` has written these beside the category
-#   folders, or else from the download's annotations
-# - RealEstate10K: move `test/` into --data from `RealEstate10K/` of the archive, or from `metadata/` after
-#   the official `prepare_re10k.sh`
-# - ScanNet: a scene in which one of the 90 frames has no pose is skipped, as in the official code, and listed
-#   below the result
-# - TUM: images and poses are matched one to one within 0.02 s, the closest first
-# - 7-Scenes: depth is registered to the images as by the official script, in which some unknown pixels
-#   overflow into small valid depths. The dense setting is `--stride 40`, for NRGBD `--stride 100`
+# docs/benchmarks.md describes the protocols.
 shared:
   unit: sequences
   reader: {fewest: 0}

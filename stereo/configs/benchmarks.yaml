@@ -2,6 +2,7 @@
 #   mean         per_image, or per_pixel: all pixels pooled
 #   without      folders of the same download that belong to another benchmark
 #   other_mask   also evaluate with this mask
+# docs/benchmarks.md describes the protocols.
 shared:
   unit: pairs
   without: []

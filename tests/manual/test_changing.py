@@ -290,6 +290,10 @@ def test_all_edits_of_the_loop_in_each_folder(name, tmp_path, tmp_path_factory):
     trainer.replace("if step < 1000:", "if step < 1:")
     trainer.replace(r"state\.model\.backbone\.zero_grad", f"state.model.{part}.zero_grad()")
     trainer.replace(r"unused\.parts\.pop", f"unused.parts.pop('{part}', None)")
+    if name != "lbm":
+        (prediction,) = re.findall(rf"`(\S+)` in {name}\b", EDITS_OF_LOOP[SECOND_NETWORK])
+        trainer.replace(r"points = out\[", f"points = {prediction}.detach().flatten()[:2]")
+        trainer.replace(r"error = \(points", "error = loss")
     trainer.define(WATCH)
     trainer.before("while step <", f"watch(state, {'frozen' if name == 'mvdiff' else None})")
     options = {"max_steps": 2, "accumulation": 2, "batch_size": 2} | TWO_RATES[name]
