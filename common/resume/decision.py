@@ -3,8 +3,8 @@
 A command is one invocation of train.py. A record is a run's metadata (`Record`): `then` is always
 that of the stored run, and `now` that of the requested one. `reasons_to_start_over` determines
 where the command starts, and `decide` what it may do from there. Both use `_compare` to find what
-has changed, and neither opens a file. docs/training.md has a table of the outcomes, except for the
-following changes:
+has changed, and neither opens a file. docs/training.md has a table of the outcomes. These are the
+details of the rarer changes:
 
 - An upgrade has changed own.yaml: the run keeps the values in its checkpoint. Only the command line
   overrides them.

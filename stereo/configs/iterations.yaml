@@ -1,4 +1,4 @@
-# A network of 0.9 M parameters, from scratch on a CPU. docs/results.md lists its error by iteration.
+# A network of 0.9 M parameters, from scratch on a CPU. docs/results.md says what its iterations gain.
 # Its cost volume covers only half of the disparities, so the iterations have something to learn from the start.
 # python stereo/tools/data.py textures data/iterations/textures --pairs 300
 # python stereo/tools/collage.py data/iterations/train --photos demo/shelf/color demo/clip demo/walk --pairs 1000 --height 96 --width 256
