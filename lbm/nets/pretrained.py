@@ -57,16 +57,11 @@ HARMLESS += [_scalar_in("numpy.core.multiarray"), _scalar_in("numpy._core.multia
 HARMLESS += [type(np.dtype(kind)) for kind in "?ilqfd"]
 
 
-def find_file(
-    name: str | Path, files: Sequence[str] = FILES, short_names: dict[str, str] | None = None
-) -> Path:
+def find_file(name: str | Path, files: Sequence[str] = FILES) -> Path:
     """Resolves `name` to a local file. For a folder, returns the first of `files` found in it.
 
     A name that is not on disk is downloaded from Hugging Face, as owner/model or owner/model/file.
-    short_names: such names by their abbreviations, as in {"official": "owner/model"}.
     """
-    if short_names and not Path(name).exists():
-        name = short_names.get(str(name), name)
     path = Path(name)
     if path.is_file():
         return path

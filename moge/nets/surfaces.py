@@ -18,6 +18,7 @@ def is_rough(depth: np.ndarray, K: np.ndarray) -> bool:
     """Whether depth (H, W), not finite where unknown, is too stepped, noisy or sparse for normals.
 
     A step is a slope above 27 degrees between two pixels, beside one of less than a quarter of it.
+    Beside a row or column that repeats its neighbour, 3 degrees are enough.
     Jumps of 5 % or more are depth edges. K: intrinsics (3, 3), normalised by the image size.
     """
     for lines, focal in ((depth, K[0, 0]), (depth.T, K[1, 1])):

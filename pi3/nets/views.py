@@ -84,6 +84,7 @@ def is_rough(depth: np.ndarray, focal: float) -> bool:
     """Whether depth (N, H, W) is too stepped, noisy or sparse for normals. focal: in pixels.
 
     A step is a slope above 27 degrees between two pixels, beside one of less than a quarter of it.
+    Beside a row or column that repeats its neighbour, 3 degrees are enough.
     Jumps of 5 % or more are depth edges. Steps would turn the normals towards the camera.
     """
     for lines in (depth, depth.swapaxes(1, 2)):

@@ -236,7 +236,7 @@ def test_it_imports_little(system):
 @pytest.mark.parametrize(
     "name",
     "amp_dtype one_line_errors load_optimizer save_checkpoint update_ema read_image jitter_colors"
-    " list_images _has_10_to_14_bits write_scalars _stream_batches"
+    " list_images _peak_of_16_bits write_scalars _stream_batches"
     " _LossLog _print _Batches _reading _DataError _options _match_gradient_strides".split(),
 )
 def test_shared_functions_are_alike(name):
@@ -1044,6 +1044,26 @@ def test_a_dark_frame_of_a_16_bit_video_is_read(tmp_path):
     assert [PLAIN["lbm"].read_image(tmp_path / f"{n}.png").max() for n in range(3)] == [0, 20, 200]
 
 
+def test_one_12_bit_frame_in_an_8_bit_video_is_refused(tmp_path):
+    for number in range(30):
+        dtype, level = (np.uint16, 4000) if number == 1 else (np.uint8, 20)
+        cv2.imwrite(str(tmp_path / f"{number:02}.png"), np.full((4, 4, 3), level, dtype))
+    assert PLAIN["lbm"].read_image(tmp_path / "00.png").max() == 20
+    with pytest.raises(ValueError, match="more than 8 bits"):
+        PLAIN["lbm"].read_image(tmp_path / "01.png")
+
+
+def test_moge_names_a_singular_camera(tmp_path):
+    (tmp_path / "a").mkdir()
+    write_instance(tmp_path / "a", np.zeros((8, 8, 3), np.uint8), np.ones((8, 8)), np.eye(3))
+    (tmp_path / "a/meta.json").write_text('{"intrinsics": [[0, 0, 0.4], [0, 0, 0.4], [0, 0, 1]]}')
+    (tmp_path / ".index.txt").write_text("a")
+    with mock.patch.dict(PLAIN["moge"].TINY, whole_frame=True):
+        assert f"{tmp_path / 'a'}: Singular" in refusal(
+            "moge", tmp_path, tmp_path / "out", "--tiny"
+        )
+
+
 def test_pi3_reads_far_origins_and_large_depth(tmp_path):
     write_sequence(tmp_path / "a", ["0", "1"])
     for number in range(2):
@@ -1154,6 +1174,7 @@ def test_sequences_as_the_readme_allows_them(names, tmp_path):
     [
         ("intrinsics.txt", "50 52 31.5 23.5 0.1 0.1 0 0 0", "is not 3x3 or fx fy cx cy"),
         ("intrinsics.txt", "0.8 1.1 0.5 0.5", "the principal point is outside"),
+        ("intrinsics.txt", "0 0 32 24", "has a focal length of 0"),
         ("pose/1.txt", "0 0 0 0 0 0 1", "is not 4x4 or 3x4"),
         ("pose/1.txt", "1,0;0,5", "not a table of numbers"),
         ("camera.json", "{}", "camera.json is not supported by plain.py"),
@@ -1277,9 +1298,11 @@ def test_added_entries_of_any_type_are_named_only_if_edited(system, data, out, t
 @pytest.mark.parametrize(
     ("system", "before", "key", "is_named"),
     [
+        ("stereo", {"init": "a", "fine_tune": True, "freeze_bn": False}, "freeze_bn", True),
+        ("stereo", {"init": "a", "freeze_bn": True}, "freeze_bn", False),
         ("lbm", {"resnet18": None}, "resnet18", False),
         ("moge", {"num_tokens": (9, 9)}, "num_tokens", True),
-        ("moge", {"whole_frame": True, "num_tokens": (9, 9)}, "num_tokens", False),
+        ("moge", {"init": "a", "whole_frame": True, "num_tokens": (9, 9)}, "num_tokens", False),
         ("moge", {"whole_frame": True, "preserve": [], "protect": []}, "preserve", False),
     ],
     indirect=["system"],

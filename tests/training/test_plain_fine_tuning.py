@@ -214,8 +214,14 @@ def test_official_weights_load(system, data, trained, tmp_path, monkeypatch):
     expected = load(trained(system))["model"]
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path))
     monkeypatch.setattr(huggingface_hub, "hf_hub_download", download)
-    run = train(system, data, tmp_path / "out", "--init", "official", "--steps", 0)
-    assert has_weights(run.model, expected)
+    monkeypatch.chdir(tmp_path)
+    words = data, "official", "--tiny", "--steps", 1, "--lr", 0, "--init"
+    model = train(system, *words, "official").model
+    assert all(torch.equal(value, expected[name]) for name, value in model.named_parameters())
+    full_name = import_module(f"{system}.weights").NETWORKS[0][1]
+    for name in ("official", full_name):  # both resume the run
+        output = train(system, *words, name).output
+        assert f"'init': '{full_name}'" in output and "note:" not in output
 
 
 def test_a_local_folder_wins_over_a_short_name(data, tmp_path, monkeypatch):
@@ -234,3 +240,19 @@ def test_the_documented_command_gives_steps_and_rate(system, monkeypatch):
     monkeypatch.setattr("sys.argv", shlex.split(command)[1:])
     args = PLAIN[system].parse_args()
     assert args.init and args.steps and args.lr and command in PAGE.splitlines()
+
+
+def test_the_class_of_the_manual_refuses_an_empty_folder(tmp_path):
+    assert f"{tmp_path}: no .npz" in refusal("moge", tmp_path, tmp_path / "out", "--tiny")
+
+
+@pytest.mark.expensive
+@pytest.mark.parametrize("system", SYSTEMS)
+def test_initial_model_can_be_replaced(system, data, trained, tmp_path, monkeypatch):
+    """By a function of one argument. FINE_TUNE needs none of its entries."""
+    plain, init = PLAIN[system], trained(system)
+    initial_model = plain.initial_model
+    monkeypatch.setattr(plain, "initial_model", lambda recipe: initial_model(recipe))
+    monkeypatch.setattr(plain, "FINE_TUNE", {})
+    run = train(system, data, tmp_path, "--tiny", "--steps", 0, "--init", init)
+    assert has_weights(run.model, load(init)["model"])
