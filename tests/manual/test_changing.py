@@ -413,10 +413,10 @@ def test_a_metric_scale_for_moge_base(tmp_path, tmp_path_factory, fetch):
 
 
 def test_a_folder_inside_a_package(tmp_path):
-    """The commands of docs/copying.md, with few clips and a short training on them."""
+    """The last commands of docs/copying.md, with few clips and a short training on them."""
     system = SYSTEMS["lbm"]
     copy(tmp_path, "lbm", "synth")
-    *shell, look, generate, train = readme_commands(ROOT / "docs" / "copying.md")
+    *shell, look, generate, train = readme_commands(ROOT / "docs" / "copying.md")[-6:]
     subprocess.run(["bash", "-ec", "\n".join(shell)], cwd=tmp_path, check=True)
     project = tmp_path / "my_project"
     assert shell[-1] == f"cd {project.name}"
