@@ -179,7 +179,8 @@ def faults_of(depth: np.ndarray) -> list[str]:
     if is_far and counts[-1] > 0.02 * counts.sum() and are_holes(depth):
         faults.append("the largest depth seems to mark unknown pixels, instead of 0")
     elif has_far_plane(depth):
-        remedy = "convert with a --max_depth below it, or it is trained as a surface"
+        remedy = "it is trained as a surface, so leave out these scenes, or convert your own"
+        remedy += " folders with a --max_depth below it"
         faults.append(f"the largest depth seems to be the sky at a far plane: {remedy}")
     return faults
 

@@ -155,6 +155,7 @@ def find_frames(folder: Path) -> list[tuple[str, Path, Path]]:
     missing = [image.name for image, depth in pairs if not depth]
     if missing and not frames:
         names = "give each image and its depth map the same name or number"
+        names += ", and store depth as 16-bit PNG, TIFF, npy, npz, EXR or PFM"
         raise ValueError(f"{folder}: no depth map for {missing[0]} or any other image: {names}")
     if missing:
         print(f"{folder}: skipped {plural(len(missing), 'image')} without depth, e.g. {missing[0]}")
