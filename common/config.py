@@ -46,6 +46,7 @@ class Config(dict):
 
     typed: frozenset[str] = frozenset()
     files: tuple[Path, ...] = ()
+    defaults_file: Path | None = None
     free_sections: tuple[str, ...] = ()  # `free` of `parse`
     given: tuple[Given, ...] = ()  # in the order in which they override each other
     kept: tuple[str, ...] = ()  # keys of own.yaml for which a resumed run has its own values
@@ -319,10 +320,12 @@ def parse(
     section, resumed = _choose_section(defaults, files, typed, aliases, shared)
     config = Config(defaults)
     object.__setattr__(config, "defaults", defaults)
+    object.__setattr__(config, "defaults_file", defaults_file)
     object.__setattr__(config, "files", tuple(path.resolve() for path in files))
     object.__setattr__(config, "free_sections", tuple(free))
     ignored = {}
     for path, tree in files.items():
+        _note_misused_presets(config, tree, section, path)
         if path.resolve() == defaults_file.with_name("own.yaml").resolve():
             recipe, kept = _own_recipe(tree, section or "none", resumed, defaults_file, free)
             object.__setattr__(config, "kept", kept)
@@ -440,6 +443,16 @@ def _choose_section(
     return presets.section_of(options, resumed, shared.ancestor_of if shared else None), resumed
 
 
+def _note_misused_presets(config: Config, tree: Config, section: str | None, file: Path) -> None:
+    """Record a line such as `base: other.yaml` for the warning of idle options."""
+    for name in presets.INCLUDED:
+        if tree.get(name) and not isinstance(tree[name], dict):
+            if name == section:
+                raise ValueError(f"config file {file}: '{name}': {presets.NOT_A_PARENT}")
+            given = Given(name, name, tree[name], file)
+            object.__setattr__(config, "given", (*config.given, given))
+
+
 def _recipe(tree: Config, section: str, free: tuple) -> dict[str, Any]:
     """{dotted key: value} of a file, with those of a section in their place."""
     tree = Config(tree)
@@ -482,6 +495,8 @@ def _take(
     if shared:
         name, value = shared.convert(name, value)
     key = name
+    if shared and name in ("val", "val.root") and value is False:  # --val off
+        key, value = "val.root", None
     is_name = shared and names.takes_name(key) and not _is_numeric(config.defaults, key)
     if is_name and type(value) is int:  # in a JSON file
         value = str(value)

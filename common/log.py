@@ -96,6 +96,8 @@ class Logger:
         self._losses = torch.empty(0)  # those of `add_batch`, one after the other
         self._batches: list[_Batch] = []
         self._worst: dict | None = None  # the batch with the largest loss since the last log line
+        self._images = 0  # in batches of sequences, since the last log line
+        self._first_seconds = 0.0  # of the first step
         self._best: dict[str, float] = {}  # the last values of the tags best/...
         self._paused = dict.fromkeys(_PAUSES, 0.0)  # seconds since the last log line
         self._spent = dict.fromkeys(["scene generation", "training"], 0.0)  # seconds by phase
@@ -368,6 +370,8 @@ class Logger:
         """
         if not len(self._losses) and data.has_unit_range(batch):  # only the first batch
             self.text("WARNING: the batch has images in 0..1, but the unedited step expects 0..255")
+        if self.unit == "image" and getattr(batch.get("images"), "ndim", 0) == 5:
+            self._images += math.prod(batch["images"].shape[:2])  # `batch_size` is only a limit
         values = loss.detach().reshape(1)
         if each is not None:
             values = torch.cat([values, each.detach()])
@@ -460,6 +464,8 @@ class Logger:
             self.began = self.seen_time = time.perf_counter()
             self._paused = dict.fromkeys(self._paused, 0.0)
         seconds = time.perf_counter() - self.began
+        if step == self.first_step + 1:
+            self._first_seconds = seconds
         if self.bar:
             self.bar.update(step - self.bar.n)
         elif step > self.seen_step and seconds - self.printed > max(5, seconds / 20):
@@ -495,9 +501,10 @@ class Logger:
             state.guard.oversights.warn(f"{fault}, so a resumed run would repeat some samples")
         dist.check_drift(state.model, step)
         means = self.means()
-        ranks = dist.gather((self.waited, self._worst))
-        waited = max(seconds for seconds, _ in ranks)  # the others wait for the slowest rank
-        worst = _worst_of([batch for _, batch in ranks])
+        ranks = dist.gather((self.waited, self._worst, self._images))
+        waited = max(seconds for seconds, _, _ in ranks)  # the others wait for the slowest rank
+        worst = _worst_of([batch for _, batch, _ in ranks])
+        images = sum(count for _, _, count in ranks)
         now = time.perf_counter()
         steps = step - self.seen_step
         span = self._span()
@@ -507,7 +514,7 @@ class Logger:
             "train/bad_samples": batches.bad_samples() if hasattr(batches, "bad_samples") else 0,
             "time/step": span / steps,
             "time/data": waited / steps,
-            "time/samples_per_s": self.samples * steps / span,
+            "time/samples_per_s": (images or self.samples * steps) / span,
             "mem/peak_gb": _peak_gb(),
         }
         values |= {f"time/{name}": seconds for name, seconds in self._paused.items()}
@@ -529,11 +536,17 @@ class Logger:
         self.seen_step, self.seen_time, self.waited = step, now, 0.0
         self._paused = dict.fromkeys(self._paused, 0.0)
         self._worst = None
+        self._images = 0
 
     def print_step(self, step: int, text: str) -> None:
-        """A line about a step, with the time that is left, judging by the steps so far."""
+        """A line about a step, with the time that is left, judging by the steps so far.
+        The first step does not count once there are others, as it may include compiling.
+        """
         self.printed = time.perf_counter() - self.began
-        pace = self.printed / (step - self.first_step)
+        steps = step - self.first_step
+        pace = self.printed / steps
+        if steps > 1 and self._first_seconds:
+            pace = (self.printed - self._first_seconds) / (steps - 1)
         left = _clock(pace * (self.last_step - step))
         self.text(f"step {step}/{self.last_step}  {text}  ETA {left}")
 

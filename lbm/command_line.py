@@ -6,7 +6,7 @@ from pathlib import Path
 
 from common import config
 from common.command_line import beside, check_steps, inside, is_overridden, number_of, put
-from common.command_line import Idle, put_default
+from common.command_line import Fault, Idle, check_numbers, misspelt_switches, put_default
 from common.config import Config, Given
 from common.options import presets
 from common.options.usual import Usual
@@ -39,6 +39,8 @@ def _translate(cfg: Config) -> None:
     freeze = cfg.last_given("freeze_encoder")
     if freeze and freeze.value is not None:
         _set_frozen(cfg, freeze)
+    in_validation = ["val.videos", "val.memory_size"] if cfg.val.root else []
+    check_numbers(cfg, "trained_stages", "model.backbone_dim", *in_validation)
 
 
 def _set_data(cfg: Config, data: Given) -> None:
@@ -129,6 +131,12 @@ def idle_options(cfg: Config) -> Iterator[Idle]:
         yield "bn", "the ResNet's BatchNorm statistics are frozen unless trained_stages is null"
     if cfg.train_visibility is False and not cfg.data.replay:
         yield "loss.visibility loss.uncertainty", "train_visibility is false"
+    if not cfg.data.get("whole_frame"):
+        yield "data.stretch_above", "data.whole_frame is off"
+    if cfg.data.frames == 1:
+        fault = "the value 1, so the memory gets no gradient, and several ranks fail"
+        yield Fault("data.frames", f"{fault}: use at least 2")
+    yield from misspelt_switches(cfg, "data.resize")
 
 
 def _required(cfg: Config) -> list[str]:

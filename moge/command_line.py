@@ -10,11 +10,13 @@ from torch.optim import Optimizer
 from common import config, optim
 from common.command_line import add_group, check_loss_rows, follows_data, groups_naming, inside
 from common.command_line import is_overridden, number_of, only_entry, path_of, put, put_default
-from common.command_line import Idle, idle_entries, inherited
+from common.command_line import Idle, check_numbers, idle_entries, inherited, is_chosen, misspelt
+from common.command_line import Fault, misspelt_switches
 from common.config import Config, Given
 from common.files import storage
 from common.options import presets
 from common.sets.opened import RunData
+from common.training import free_sections
 from common.zoo.ancestry import ancestor_of
 
 _ALL, _TRAIN, _VAL = ".index.txt", ".train.txt", ".val.txt"  # index files written by `convert`
@@ -39,12 +41,14 @@ _HINTS = {
 
 def _translate(cfg: Config) -> None:
     check_loss_rows(cfg)
+    free_sections.check_sections(cfg)
     data = cfg.last_given("data.root")
     if data and not is_overridden(cfg, data, "data.datasets"):
         _set_data(cfg, data)
     val = cfg.last_given("val.root")
     if val and not is_overridden(cfg, val, "val.datasets"):
         _set_val(cfg, val)
+    check_numbers(cfg, "data.samples", *(["val.images"] if cfg.val.datasets else []))
     rate = cfg.last_given("encoder_lr")
     if rate and rate.value is not None and not is_overridden(cfg, rate, "optimizer.params"):
         _set_rate(cfg, rate)
@@ -176,9 +180,13 @@ def check_encoder(model: Any, cfg: Config) -> None:
 
 
 def warn_of_idle_rate(cfg: Config, optimizer: Optimizer, warn: Callable[[str], None]) -> None:
-    """Warns if `lr` is set on the command line but its parameter group is frozen, as with LoRA."""
+    """Warns if the user sets `lr`, but its parameter group is frozen, as with LoRA."""
     rate = cfg.last_given("optimizer.params.0.lr")
-    if rate and rate.typed and all(group.get("entry") for group in optimizer.param_groups):
+    if (
+        rate
+        and is_chosen(cfg, rate)
+        and all(group.get("entry") for group in optimizer.param_groups)
+    ):
         remedy = "--encoder_lr sets the learning rate of the encoder and its LoRA adapter"
         warn(f"WARNING: --lr has no effect because its parameter group is frozen: {remedy}")
 
@@ -211,15 +219,29 @@ def idle_options(cfg: Config, model: Any, sets: RunData) -> Iterator[Idle]:
     """Yields (option patterns, reason) for options that have no effect. See `warn_of_idle`."""
     yield from idle_entries(cfg)
     if cfg.data.image_sizes:
-        yield "data.area_range data.aspect_ratio_range", "data.image_sizes is not null"
+        yield "data.area_range data.*aspect_ratio_range", "data.image_sizes is not null"
     fewest, most = model.num_tokens_range
     if fewest == most:
         yield "low_resolution_training_steps", f"the model always uses {most} tokens"
     used = {it.source.label_type for it in sets.trained}
     if cfg.data.replay and cfg.data.replay_from == "generated":
         used.add("synthetic")
-    for label in sorted(cfg.loss.keys() - used):
-        yield f"loss.{label}", f"no data set has the label_type {label}"
+    yield from free_sections.idle_losses(cfg, used)
+    if getattr(model, "scale_head", None) is None:
+        terms = config.flatten({"loss": {label: cfg.loss.get(label) for label in sorted(used)}})
+        keys = [key.removesuffix(".function") for key in terms if terms[key] == "metric_scale_loss"]
+        yield " ".join(keys), "the model has no scale head: see model.scale_head in v2.json"
+    yield from free_sections.overridden_by_sets(cfg)
+    yield from free_sections.idle_in_schedule(cfg.lr_scheduler)
+    yield from free_sections.idle_in_groups(cfg, model)
+    sizes = cfg.model.get("encoder_options") or {}
+    if {"embed_dim", "depth", "num_heads"} <= sizes.keys() and cfg.last_given("model.encoder"):
+        fault = "no effect on the encoder's size: set model.encoder_options.embed_dim and so on"
+        yield Fault("model.encoder", fault)
+    holes = "null (pixels without depth count as valid)"
+    yield from misspelt(cfg, "data.datasets.*.finite_depth_mask", ("only_known", None), holes)
+    yield from misspelt(cfg, "model.*.ffn_layer", ("mlp", "swiglufused"), "swiglufused")
+    yield from misspelt_switches(cfg, "freeze_encoder")
 
 
 def _required(cfg: Config) -> list[str]:

@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any
 
 from common import config
-from common.command_line import Idle, put
+from common.command_line import Fault, Idle, check_numbers, misspelt, put
 from common.config import Config
 from common.options import presets
 from common.options.usual import Usual
@@ -41,6 +41,7 @@ def _translate(cfg: Config) -> bool:
         put(cfg, val, "val.objects", 0)
     elif val and val.name == "val" and cfg.val.objects == 0:
         put(cfg, val, "val.objects", cfg.defaults.val.objects)
+    check_numbers(cfg, "data.max_objects", "model.layers_per_block")
     return assumes_resume
 
 
@@ -117,6 +118,14 @@ def idle_options(cfg: Config, unet: Any) -> Iterator[Idle]:
         yield "noise.drop_rate", "noise.drop_conditions is off"
     if cfg.noise.one_step:
         yield "noise.timestep_sharing", "noise.one_step trains a single time step"
+        if cfg.loss.snr_rule != "paper" and (cfg.loss.snr_gamma is None or cfg.loss.snr_gamma > 1):
+            yield "loss.snr_gamma", "noise.one_step trains a single time step, whose weight is 1"
+    elif cfg.prediction_type == "sample" and cfg.loss.snr_gamma is not None:
+        fault = "the value sample, which gets epsilon's Min-SNR weights: set loss.snr_gamma=null"
+        yield Fault("prediction_type", fault)
+    yield from misspelt(cfg, "data.crop", ("center", "random", None), "random")
+    if cfg.lr_scheduler == "cosine_with_restarts":
+        yield Fault("lr_scheduler", "no restarts: cosine_with_restarts is one cycle, as is cosine")
     if cfg.loss.snr_gamma is None:
         yield "loss.snr_rule", "loss.snr_gamma is null"
     if cfg.lr_scheduler == "constant":

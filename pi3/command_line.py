@@ -7,7 +7,8 @@ from typing import Any
 
 from common import config
 from common.command_line import check_steps, inside, is_overridden, path_of, put, put_default
-from common.command_line import Idle, refuse_mixture
+from common.command_line import Fault, Idle, check_numbers, misspelt, misspelt_switches
+from common.command_line import refuse_mixture
 from common.config import Config, Given
 from common.options.usual import Usual
 from common.zoo.ancestry import ancestor_of
@@ -41,6 +42,8 @@ def _translate(cfg: Config) -> None:
             put(cfg, val, f"val.samples.{name}", 0)
     elif val:
         _set_val(cfg, val)
+    used = _in_use(cfg.data.weights) + _in_use(cfg.val.samples)
+    check_numbers(cfg, "num_dec_blk_to_checkpoint", *(f"data.{name}.z_far" for name in used))
 
 
 def _set_random_resolution(cfg: Config, switch: Given) -> None:
@@ -104,7 +107,8 @@ def idle_options(cfg: Config) -> Iterator[Idle]:
     for name, weight in cfg.data.weights.items():
         is_validated = cfg.val.samples[name] and not cfg.data[name].get("test_root")
         if not weight and not is_validated:
-            yield f"data.{name}.root", f"data.weights.{name} is 0"
+            keys = ["root"] if cfg.val.samples[name] else cfg.data[name].keys() - {"test_root"}
+            yield " ".join(f"data.{name}.{key}" for key in keys), f"data.weights.{name} is 0"
         if not cfg.val.samples[name]:
             yield f"data.{name}.test_root", f"val.samples.{name} is 0"
     if cfg.data.resolution:
@@ -114,14 +118,27 @@ def idle_options(cfg: Config) -> Iterator[Idle]:
         yield "data.aug_*", "data.augment is off"
     if cfg.model.network == "pi3x":
         yield "loss.points conf_target", "the network is Pi3X"
+        if cfg.model.use_global_points:
+            fault = "no loss in Pi3X, so several ranks fail: set model.use_global_points=false"
+            yield Fault("model.use_global_points loss.global_points", fault)
     else:
         yield "conditions loss.rays loss.depth loss.given_* loss.metric", "the network is not Pi3X"
+        yield "model.metric_* model.conv_widths", "the network is not Pi3X"
     if not cfg.model.use_global_points:
         yield "loss.global_points", "model.use_global_points is off"
     if not cfg.model.train_conf:
         yield "loss.confidence conf_* sky.normalize", "model.train_conf is off"
     elif "confidence" in (cfg.preserve or ()):
         yield "loss.confidence conf_target", "the confidence is distilled: see `preserve`"
+    if cfg.model.train_conf and cfg.conf_freeze:
+        others = " ".join(f"loss.{name}" for name in cfg.defaults.loss if name != "confidence")
+        yield f"{others} freeze_encoder", "only the confidence head trains: set conf_freeze=false"
+    if not cfg.model.enc_registers:
+        yield "model.enc_num_registers", "model.enc_registers is off"
+    yield from misspelt(cfg, "model.enc_ffn", ("mlp", "swiglufused"), "swiglufused")
+    yield from misspelt(cfg, "model.rope_angles", ("float32", "activation"), "float32")
+    yield from misspelt(cfg, "conf_init", ("random", "point_decoder"), "random")
+    yield from misspelt_switches(cfg, "data.*.metres", "data.wai.has_normals")
     if cfg.cycle_momentum and cfg.betas[1] == cfg.defaults.betas[1]:
         yield "betas", "cycle_momentum sets the first beta"
 

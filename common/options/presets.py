@@ -16,6 +16,7 @@ INCLUDED = ("small", "base")
 # A section of earlier.yaml and of copies of 0.11's own.yaml. Files without it fall back to `base`
 EARLIER_BASE = "base_until_0_10"
 NAMES = (*INCLUDED, EARLIER_BASE)
+NOT_A_PARENT = "it is a section of options for `init`: to combine files, repeat --config"
 _Options = Mapping[str, Any]
 _Read = Callable[[Path], _Options]
 

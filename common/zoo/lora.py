@@ -53,6 +53,7 @@ def add_lora(
     found = _matching(model, layers)
     if not found:
         raise ValueError(f"lora_layers: no linear layer's name matches {', '.join(layers)}")
+    unmatched = [pattern for pattern in layers if not _matching(model, [pattern])]
     model.requires_grad_(False)
     idle = {module for part in unused for module in part.modules()}
     for name, linear in found.items():
@@ -75,6 +76,8 @@ def add_lora(
         f"LoRA of rank {rank} on {plural(len(trained), 'linear layer')}: {count:,} trainable "
         "parameters"
     )
+    if unmatched:
+        line += f"\nWARNING: lora_layers: no linear layer's name matches {', '.join(unmatched)}"
     if norms and batch_statistics:
         fault = "BatchNorm uses batch statistics in training but stale ones at inference"
         line += f"\nWARNING: {fault}; `bn: frozen` uses running statistics in both"

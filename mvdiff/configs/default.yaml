@@ -65,7 +65,8 @@ model:                               # overrides for the UNet's config.json. Unl
 trainable_modules: []                # train only modules whose names end in one of these, such as [joint_mid]; empty: all
 
 noise:
-  timestep_sharing: group            # sample one time step per: group (an object's views in one domain) | row (a view) | object
+  timestep_sharing: group            # sample one time step per: group (an object's views in one domain) | row (a view) | object, which is
+                                     # the same as group unless data.pred_type is joint
   one_step: false                    # train on pure noise only: gives a one-step model that predicts the mean of all plausible views
   offset: 0.0                        # strength of offset noise, sampled per view and channel
   perturbation: 0.0                  # strength of input perturbation: extra noise on the input but not on the target
@@ -79,7 +80,7 @@ prediction_type: null                # epsilon | v_prediction | sample; null: fr
 loss:
   snr_gamma: 5.0                     # gamma for min-SNR loss weighting; null: no weighting
   snr_rule: seed                     # min-SNR variant for v_prediction: paper | wonder3d | seed, which is min(snr + 1, gamma) / (snr + 1)
-                                     # and has nothing to do with the random seed; see loss.py
+                                     # and has nothing to do with the random seed; see loss.py. No effect with epsilon or sample
 
 # Recipe
 steps: 30000                         # total optimizer steps
@@ -90,7 +91,7 @@ total_batch_size: null               # objects per optimizer step across all GPU
 lr: 1.0e-4                           # peak AdamW learning rate
 camera_lr: 10.0                      # learning rate multiplier for the camera embedding
 scale_lr: false                      # multiply lr by the total batch size
-lr_scheduler: constant_with_warmup   # constant | constant_with_warmup | linear | cosine | cosine_with_restarts | polynomial
+lr_scheduler: constant_with_warmup   # constant | constant_with_warmup | linear | cosine | cosine_with_restarts (the same) | polynomial
 warmup_steps: 100                    # learning rate warm-up steps; null: 5 % of the steps
 betas: [0.9, 0.999]
 eps: 1.0e-8

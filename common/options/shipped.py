@@ -1,0 +1,33 @@
+"""Tells the project's config files from a user's, which may lie in the same folder."""
+
+from pathlib import Path
+
+_PROJECT = Path(__file__).resolve().parents[2]
+_IN_ALL = "default.yaml own.yaml tiny.yaml small.yaml base.yaml"
+_OTHERS = {
+    "lbm": "base_resnet.yaml",
+    "stereo": "iterations.yaml mix.yaml paper.yaml stereo_v1.json",
+    "moge": "base_encoder.yaml base_lora.yaml finetune.json public.yaml v1.json v2.json",
+    "pi3": "base_lora.yaml overfit.yaml tiny_x.yaml train_pi3_conf.yaml train_pi3_highres.yaml"
+    " train_pi3_lowres.yaml train_pi3x.yaml",
+    "mvdiff": "image.yaml joint.yaml variation.yaml",
+}
+
+
+def is_shipped(file: Path | None) -> bool:
+    """Whether a file is one of the project's recipes. Edits of such a file go unnoticed."""
+    if file is None:
+        return False
+    folder = file.resolve().parent
+    if folder.name != "configs" or folder.parent.parent != _PROJECT:
+        return False
+    others = _OTHERS.get(folder.parent.name, " ".join(_OTHERS.values()))  # it may be renamed
+    return file.resolve().name in f"{_IN_ALL} {others}".split()
+
+
+def is_users(file: Path | None) -> bool:
+    """Whether options come from the command line (None), or from a file that the user wrote."""
+    if file is None:
+        return True
+    has_run = file.with_name("checkpoint").is_dir() or file.with_name("log.txt").is_file()
+    return not is_shipped(file) and not (file.name == "config.yaml" and has_run)
