@@ -122,8 +122,8 @@ test-windows: .venv/ready
 test-slurm: .venv/ready
 	bash tests/slurm/isolated.sh $(PY) -m pytest -vv --durations=0 tests/slurm/check.py
 
-# Downloads the two small official checkpoints, which must beat `base`. LARGE=1 adds the large ones,
-# and STEREO=FILE FoundationStereo, which is downloaded by hand
+# Downloads the two small official checkpoints, which must beat `base` and a trivial predictor.
+# LARGE=1 adds the large ones, and STEREO=FILE FoundationStereo, which is downloaded by hand
 test-official: $(if $(wildcard .venv/ready),.venv/ready,.venv/demo)
 	$(PY) tests/official/check.py $(if $(filter-out 0,$(LARGE)),--large) $(if $(STEREO),--stereo "$(STEREO)")
 

@@ -1,4 +1,4 @@
-"""Benchmark a training step of the published recipes: time, memory and kernels.
+"""Benchmark the largest training step of the published recipes: time, memory and kernels.
 
 python bench/bench.py                            all of them
 python bench/bench.py lbm data.frames=8 stereo   selected ones; train.py options follow a name

@@ -50,7 +50,7 @@ CLIPS = 11000  # in the training set of LBM, MOVi-F
 SMALLER = {  # what makes a step smaller where a batch of one is too much
     "lbm": "shorter clips, data.frames=12",
     "stereo": "smaller crops, data.image_sizes=[[512,320]]",
-    "moge": "amp=fp16, then smaller images, data.area_range=[250000,500000]",
+    "moge": "amp=fp16, then fewer tokens, model.num_tokens_range=[1200,1200], also in inference",
     "pi3": "smaller images, data.resolution=[224,224]; on several GPUs parallel=fsdp before that",
     "mvdiff": "latents computed once, data.cache, then model.num_views=4",
 }
@@ -194,12 +194,14 @@ def count(
 
 
 def take_largest_size(system: str, cfg: Config) -> float:
-    """Where sizes change from step to step, set the largest. Returns the mean's share of it."""
+    """The mean size of a step as a share of the largest, which recipes.py takes."""
     if system == "moge":
         low, high = cfg.model.num_tokens_range
-        cfg.model.num_tokens_range = [high, high]
-        cfg.data.area_range = [cfg.data.area_range[1]] * 2
         return (low + high) / (2 * high)
+    if system == "stereo":
+        areas = [width * height for width, height in cfg.data.image_sizes or []]
+        areas = areas or cfg.data.area_range
+        return sum(areas) / len(areas) / max(areas)
     if system == "pi3" and cfg.data.resolution is None:
         low, high = cfg.data.pixel_count_range
         return (low + high) / (2 * high)

@@ -7,6 +7,7 @@ data.
 """
 
 import importlib
+import math
 import signal
 import sys
 from collections.abc import Callable, Iterable
@@ -115,8 +116,8 @@ def lbm(cfg: Config, move: Move, log: Logger) -> Parts:
 
 
 def stereo(cfg: Config, move: Move, log: Logger) -> Parts:
-    """Pairs of the first size of the config."""
-    width, height = cfg.data.image_sizes[0]
+    """Pairs of the largest size of the config."""
+    width, height = _largest_size(cfg, multiple=32)
     tensors = {
         "left_image": pixels(cfg.batch_size, height, width, 3),
         "right_image": pixels(cfg.batch_size, height, width, 3),
@@ -128,16 +129,17 @@ def stereo(cfg: Config, move: Move, log: Logger) -> Parts:
 
 
 def moge(cfg: Config, move: Move, log: Logger) -> Parts:
-    """Images of the mean area, as of a synthetic data set."""
+    """Images of the largest size, with the most tokens, as of a synthetic data set."""
     batch = cfg.batch_size
-    side = int((sum(cfg.data.area_range) / 2) ** 0.5)
+    width, height = _largest_size(cfg)
+    cfg.model.num_tokens_range = [cfg.model.num_tokens_range[1]] * 2  # step 0 takes the fewest
     tensors = {
-        "image": pixels(batch, side, side, 3),
-        "depth": 1 + torch.rand(batch, side, side),
-        "depth_mask_fin": torch.ones(batch, side, side, dtype=torch.bool),
-        "depth_mask_inf": torch.zeros(batch, side, side, dtype=torch.bool),
+        "image": pixels(batch, height, width, 3),
+        "depth": 1 + torch.rand(batch, height, width),
+        "depth_mask_fin": torch.ones(batch, height, width, dtype=torch.bool),
+        "depth_mask_inf": torch.zeros(batch, height, width, dtype=torch.bool),
         "intrinsics": torch.tensor([[1.0, 0, 0.5], [0, 1, 0.5], [0, 0, 1]]).repeat(batch, 1, 1),
-        "normal": torch.randn(batch, side, side, 3).half(),
+        "normal": torch.randn(batch, height, width, 3).half(),
         "label_type": ["synthetic"] * batch,
         "is_metric": torch.ones(batch, dtype=torch.bool),
     }
@@ -195,6 +197,13 @@ def mvdiff(cfg: Config, move: Move, log: Logger) -> Parts:
     cfg.warmup_steps = cfg.warmup_steps or 0  # train.py takes null for a share of its steps
     frozen = move(Frozen(AutoencoderKL(), CLIPVision(), Diffusion()))
     return build_unet(options, cfg, {}, log), tensors, {"frozen": frozen, "total_steps": 1000}
+
+
+def _largest_size(cfg: Config, multiple: int = 1) -> list[int]:
+    """[width, height]: the largest of `data.image_sizes`, or a square of the largest area."""
+    if cfg.data.image_sizes:
+        return max(cfg.data.image_sizes, key=math.prod)
+    return [multiple * round(cfg.data.area_range[1] ** 0.5 / multiple)] * 2
 
 
 def pixels(*shape: int) -> Tensor:
