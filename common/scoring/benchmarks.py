@@ -159,9 +159,9 @@ def comparison(result: dict[str, Any]) -> str:
     lines = ["", f"{result['title']}: {result['scored']} of {result['expected']} {result['unit']}"]
     if metrics:
         width = max(map(len, metrics))
-        lines.append(" " * width + "".join(f"{column:>24}" for column in cells))
+        lines.append(" " * width + "".join(f" {column:>23}" for column in cells))
         for name in metrics:
-            values = "".join(f"{column.get(name, '-'):>24}" for column in cells.values())
+            values = "".join(cells[it].get(name, "-").rjust(max(24, len(it) + 1)) for it in cells)
             lines.append(name.ljust(width) + values)
     lines.append(f"this run: {shell.command('--checkpoint', result['checkpoint'])}")
     lines += sources

@@ -25,5 +25,6 @@ benchmarks:
         source: arXiv 2310.15008, tables 1 and 2 (second hand)
         scores: {psnr: 26.07, ssim: 0.924, lpips: 0.065}
     note: >-
-      Wonder3D's protocol is not published: its lighting, elevation and guidance are unknown, and so is whether the
-      released weights are the evaluated ones. Compare models on the same renderings instead.
+      These scores cannot be compared with the published ones. Wonder3D's lighting, elevation, guidance and object size
+      are unknown, and the size alone can change PSNR by 3.5 dB. The released weights may not be the evaluated ones either.
+      Compare models on the same renderings instead.
