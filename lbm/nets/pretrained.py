@@ -70,6 +70,9 @@ def find_file(name: str | Path, files: Sequence[str] = FILES) -> Path:
             if (path / file).is_file():
                 return path / file
         raise FileNotFoundError(f"{name}: {' or '.join(files)} not found: {_REMEDY}")
+    if str(name) in ("base", "small"):
+        remedy = f"use train.py with configs/own.yaml and --init {name}"
+        raise FileNotFoundError(f"{name}: plain.py has no names for the included models: {remedy}")
     on_hub = re.fullmatch(r"(\w[\w.-]*/\w[\w.-]*)(?:/(.+))?", str(name))
     if not on_hub or Path(path.parts[0]).is_dir():
         raise FileNotFoundError(f"{name}: no such file or folder, nor a Hugging Face owner/model")
