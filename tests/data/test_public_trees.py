@@ -1,0 +1,266 @@
+"""Public data sets in the trees that their authors release, with a few tiny frames each."""
+
+import gzip
+import json
+import re
+import subprocess
+from pathlib import Path
+
+import numpy as np
+import pytest
+import runs
+import yaml
+from open_scenes import exr_bytes, render_scene, write_wai
+from stereo_trees import put, random_pair
+from test_links import age, plain
+from test_public_sets import change, convert
+
+from common import data
+from common.files.disk import tell_once
+from common.images import write_image
+from common.sets.co3d import CO3D, SET_LIST
+from common.sets.scenes import WAI
+from moge.formats.agreement import faults_of
+from pi3 import train as pi3_train
+from pi3.dataset import Mixture, open_data
+from pi3.readers import open_reader
+from stereo.codes import encode_pfm
+from stereo.readers import list_pairs
+
+IMAGE = random_pair(0, (24, 32))[0]
+ONES = np.ones((24, 32), np.float32)
+
+
+def write_files(root: Path, *names: str) -> None:
+    """Writes images, and labels of 8 pixels or 2.048 metres."""
+    labels = {".pfm": encode_pfm(8 * ONES), ".npy": 2.048 * ONES, ".png": np.uint16(2048 * ONES)}
+    for name in names:
+        if name.endswith(".exr"):
+            put(root / name, exr_bytes({"Y": 8 * ONES}))
+        elif re.search("disp|depth", name):
+            put(root / name, labels[Path(name).suffix])
+        else:
+            write_image(root / name, IMAGE)
+
+
+def driving(root: Path, form: str) -> None:
+    kinds = {"left-image": "jpg", "right-image": "jpg", "disparity-map": "png"}
+    write_files(root, *(f"{form.replace('*', kind)}.{suffix}" for kind, suffix in kinds.items()))
+
+
+def sceneflow(root: Path, scene: str) -> None:
+    views = [f"frames_finalpass/{scene}/{side}/0006.png" for side in ("left", "right")]
+    write_files(root, *views, f"disparity/{scene}/left/0006.pfm")
+
+
+def instereo(root: Path, scene: str) -> None:
+    write_files(root / scene, "left.png", "right.png", "left_disp.png")
+
+
+def argoverse(root: Path, log: str) -> None:
+    for camera in ("stereo_front_left_rect", "stereo_front_right_rect"):
+        write_files(root, f"rectified_stereo_images_v1.1/{log}/{camera}/{camera}_315.jpg")
+    labels = root / f"disparity_maps_v1.1/{log}/stereo_front_left_rect_disparity"
+    write_files(labels, "disparity_315.png")
+
+
+def irs(root: Path, form: str) -> None:
+    names = [form.format(*it) for it in (("l", "png"), ("r", "png"), ("d", "exr"))]
+    write_files(root, *names)
+    if "_1." in form:  # the authors' list has the files of a pair on one line
+        Path("irs_test.list").write_text(" ".join([*names, form.format("n", "exr")]) + "\n")
+        subprocess.run(readme_row("IRS")[1], shell=True, check=True)
+
+
+def vkitti(root: Path, scene: str) -> None:
+    views = [f"{scene}/frames/*/Camera_{i}/*_00000.jpg".replace("*", "rgb") for i in (0, 1)]
+    write_files(root, *views, f"{scene}/frames/*/Camera_0/*_00000.png".replace("*", "depth"))
+
+
+def tartanair(root: Path, flight: str) -> None:
+    for i in ("000000", "000001"):
+        write_files(root / flight, f"image_left/{i}_left.png", f"depth_left/{i}_left_depth.npy")
+    np.savetxt(root / flight / "pose_left.txt", [[x, 0, 0, 0, 0, 0, 1] for x in (0, 0.1)])
+
+
+def scannet(root: Path, scene: str) -> None:
+    """A scene that ends in .sens is not exported."""
+    if scene.endswith(".sens"):
+        return put(root / scene.removesuffix(".sens") / Path(scene).name, b"0")
+    for i in range(2):
+        write_files(root / scene, f"color/{i}.jpg", f"depth/{i}.png")
+        put(root / scene / f"pose/{i}.txt", f"1 0 0 {i / 10}\n0 1 0 0\n0 0 1 0\n0 0 0 1".encode())
+    put(root / scene / "intrinsic/intrinsic_depth.txt", b"30 0 16 0\n0 30 12 0\n0 0 1 0\n0 0 0 1")
+
+
+def readme_row(title: str) -> list[str]:
+    """The code in a row of the table of data sets in stereo's README."""
+    row = re.search(rf"(?m)^\| {title} \|.*", (runs.ROOT / "stereo/README.md").read_text("utf-8"))
+    return re.findall("`(.*?)`", row[0])
+
+
+DRIVING = ["train-*/07-09/a", "train-*/07-09/b", "train-*/10-10/c", "test-*/*-half-size/08-01/d"]
+RAINY = "rainy/*-half-size/e"
+SCANS = ["scans/scene0000_00", "scans/scene0660_00", "scans/scene0700_00"]
+UNEXPORTED = ["scans/scene0001_00.sens", *(f"scans_test/scene07{i}_00.sens" for i in range(10, 40))]
+# {set: (writer, scenes, changes to the entry for validation, training count, validation count)}.
+# A title in capitals takes its entry from the README. Without a test part, validation reads all
+# fmt: off
+TREES = {
+    "SceneFlow": (sceneflow, ["TRAIN/A/0000", "TRAIN/A/0001", "TEST/A/0000"], {}, 2, 1),
+    "DrivingStereo": (driving, [*DRIVING, "test-*/*-full-size/08-01/d", RAINY], {}, 3, 1),
+    "InStereo2K": (instereo, ["train/part1/0", "train/part2/0", "test/0"],
+                   {"path": "data/instereo2k/test"}, 2, 1),
+    "Argoverse": (argoverse, ["train/a", "train/b", "val/c"], {"index": ["val"]}, 2, 1),
+    "IRS": (irs, ["Home/A/{}_1.{}", "Home/A/{}_10.{}", "Store/B/{}_2.{}"],
+            {"exclude": None, "index": "irs_test.txt"}, 2, 1),
+    "driving_in_folders": (driving, [f"{it.split('-')[0]}/{it}" for it in DRIVING], {}, 3, 1),
+    "driving_without_test": (driving, DRIVING[:3], {}, 3, 3),
+    "driving_without_train": (driving, DRIVING[3:], {}, 1, 1),
+    "driving_weather": (driving, [*DRIVING, RAINY], {"path": "data/driving_weather/rainy"}, 3, 1),
+    "own_test_folder": (instereo, ["lab/1", "test/1", "test/2"], {}, 3, 3),
+    "vkitti_merged": (vkitti, ["Scene01/clone", "Scene01/fog"], {}, 2, 2),
+    "vkitti_apart": (vkitti, [f"vkitti_2.0.3_*/Scene01/{it}" for it in ("clone", "fog")], {}, 2, 2),
+    "tartanair": (tartanair, ["a/Easy/P000", "a/Hard/P000"], {}, 2, 2),
+    "tartanair_doubled": (tartanair, ["a/a/Easy/P000", "a/a/Hard/P000"], {}, 2, 2),
+    "tartanair_mixed": (tartanair, ["a/a/Easy/P000", "a/Hard/P000", "b/Easy/P000"], {}, 3, 3),
+    "tartanair_twice": (tartanair, ["a/a/Easy/P000", "a/Easy/P000"], {}, 1, 1),
+    "scannet": (scannet, SCANS + UNEXPORTED, {}, 2, 1),
+}
+# fmt: on
+
+
+def write_tree(write, root: Path, scenes: list[str]) -> Path:
+    for scene in scenes:
+        write(root, scene)
+    return root
+
+
+def drawn(reader, count: int = 12) -> list[str]:
+    """The sequence of each of pi3's first samples."""
+    samples = Mixture([reader], [1.0], augment=False)
+    return [samples.read((i, 2, 28, 14))["path"].split(" (")[0] for i in range(count)]
+
+
+@pytest.mark.parametrize("name", TREES)
+def test_both_parts_of_a_public_tree_are_counted(name, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    write, scenes, changes, *counts = TREES[name]
+    root = write_tree(write, Path("data", name.lower()), scenes)
+    entry = {"path": root} if name.islower() else yaml.safe_load(readme_row(name)[0])
+    parts = []
+    for split, options in (("train", dict(entry)), ("test", entry | changes)):
+        if write in (tartanair, scannet):
+            parts.append(set(drawn(open_reader(write.__name__, root, split))))
+        else:
+            parts.append(
+                [it.left for it in list_pairs(options.pop("path"), split=split, **options)]
+            )
+    assert list(map(len, parts)) == counts
+    assert counts[0] == counts[1] or set(parts[0]).isdisjoint(parts[1])
+    if write is tartanair:
+        assert len(plain("pi3", root)) == counts[0]
+
+
+# ------------------------------------------------------------------------------ stereo
+
+
+@pytest.mark.parametrize("scenes, warns", [(DRIVING, False), (DRIVING[3:], True)])
+def test_training_on_a_lone_test_part_warns(scenes, warns, tmp_path, capsys):
+    write_tree(driving, tmp_path, scenes)
+    assert len(list_pairs(tmp_path)) == len(scenes) and "WARNING" not in capsys.readouterr().out
+    pair = list_pairs(tmp_path, split="train")[0]
+    assert ("DrivingStereo's test part" in capsys.readouterr().out) == warns
+    assert pair.sparse and pair.codec == "div:256"
+
+
+@pytest.mark.expensive
+@pytest.mark.parametrize("scenes, count", [(DRIVING, "1 pair,"), (DRIVING[:2], "2 pairs,")])
+def test_eval_scores_the_test_part_if_there_is_one(scenes, count, tmp_path):
+    options = "--checkpoint small --iters 1 --scale 1 --no_check".split()
+    root = write_tree(driving, tmp_path, scenes)
+    assert f"\n{count}" in "\n" + runs.script("stereo/eval.py", "--data", root, *options)
+
+
+# ------------------------------------------------------------------------------ pi3 and moge
+
+
+def test_moge_converts_both_forms_of_tartanair(tmp_path):
+    root = write_tree(tartanair, tmp_path / "set", ["a/a/Easy/P000", "b/Easy/P000"])
+    assert len(convert(root, tmp_path / "out")) == 4
+
+
+def test_flights_in_val_are_not_trained_on(tmp_path):
+    write_tree(tartanair, tmp_path, ["a/a/Easy/P000", "val/b/Easy/P000", "val/Easy/P001"])
+    assert plain("pi3", tmp_path) == ["a/a/Easy/P000"]
+    assert open_reader("tartanair", tmp_path).sequences == [tmp_path / "a/a/Easy/P000"]
+
+
+@pytest.mark.parametrize("flight", ["b/b/Easy/P000", "b/Easy/P000"])
+def test_a_flight_is_found_once_its_images_are_unpacked(flight, tmp_path):
+    root = write_tree(tartanair, tmp_path / "set", ["a/a/Easy/P000", flight])
+    images = (root / flight / "image_left").rename(tmp_path / "images")
+    age(root)
+    open_reader("tartanair", root)
+    images.rename(root / flight / "image_left")
+    assert open_reader("tartanair", root).indexed_lengths() == [2, 2]
+
+
+def test_unexported_scenes_are_counted_and_change_no_other_draw(tmp_path):
+    write_tree(scannet, tmp_path, SCANS + UNEXPORTED[:1])
+    (tmp_path / "scans/scene0002_00/color").mkdir(parents=True)  # an interrupted export
+    reader = open_reader("scannet", tmp_path)
+    assert "2 whole sequences" in reader.left_out and "SensReader" in reader.left_out
+    for position, path in enumerate(drawn(reader)):
+        attempts = (data.rng(0, position, attempt).integers(4) for attempt in range(99))
+        assert path == str(reader.sequences[next(it for it in attempts if it in (0, 3))])
+
+
+def test_a_split_without_an_exported_scene_is_refused_at_once(tmp_path):
+    write_tree(scannet, tmp_path, SCANS[:2] + UNEXPORTED[:3])
+    words = f"--config {runs.ROOT}/pi3/configs/tiny.yaml data.weights.tartanair=0"
+    words += f" val.samples.tartanair=0 data.weights.scannet=1 data.scannet.root={tmp_path}"
+    assert not open_data(pi3_train.parse([*words.split(), "val.samples.scannet=0"]))[1]
+    with pytest.raises(ValueError, match="SensReader"):
+        open_data(pi3_train.parse([*words.split(), "val.samples.scannet=2"]))
+
+
+def test_the_subset_of_co3d_is_told_which_list_it_lacks(tmp_path):
+    put(tmp_path / "apple/frame_annotations.jgz", gzip.compress(b"[]"))
+    with pytest.raises(FileNotFoundError, match=SET_LIST):
+        CO3D(tmp_path, "test")
+
+
+def test_wai_warns_once_if_a_set_lacks_the_masks_of_its_sky(tmp_path, capsys):
+    def warnings(**options) -> int:
+        for number in range(2):
+            WAI(tmp_path, **options).read(0, number)
+        return capsys.readouterr().out.count("moge stage")
+
+    tell_once.cache_clear()
+    write_wai(tmp_path, render_scene()[:2], dataset_name="scannetppv2")
+    assert warnings() == 0
+    change(tmp_path, lambda meta: meta.update(dataset_name="tav2_wb"))
+    assert (warnings(masks=[]), warnings()) == (0, 1)
+    tell_once.cache_clear()
+    masks = {"moge2": {"frame_key": "surface"}}
+    change(tmp_path, lambda meta: meta["frame_modalities"].update(pred_mask=masks))
+    assert warnings() == 0
+
+
+def test_replica_is_in_metres_with_the_option_of_the_manual(tmp_path):
+    manual = (runs.ROOT / "docs/data-formats.md").read_text("utf-8")
+    option = re.search(r"Replica.*`(--depth_scale) ([\d.]+)`", manual).groups()
+    write_files(tmp_path / "room0/results", "frame000000.jpg", "depth000000.png")
+    camera = {"w": 32, "h": 24, "fx": 30, "fy": 30, "cx": 15.5, "cy": 11.5, "scale": 6553.5}
+    file = tmp_path / "cam_params.json"
+    file.write_text(json.dumps({"camera": camera}))
+    (frame,) = convert(tmp_path / "room0", tmp_path / "out", "--intrinsics", file, *option)
+    assert np.allclose(frame["depth"], 2048 / 6553.5, rtol=1e-3)
+
+
+def test_the_advice_for_a_near_sky_suits_public_sets_too():
+    depth = np.linspace(9, 2, 96 * 128, dtype=np.float32).reshape(96, 128)
+    assert not faults_of(depth)
+    depth[:30] = 200
+    assert "leave out these scenes" in faults_of(depth)[0]
