@@ -55,6 +55,9 @@ from pi3.readers import open_reader
 from stereo.formats.codes import read_disparity
 from stereo.nets import depth_anything
 
+sys.path.append(str(ROOT / "tests" / "released"))
+from archives import VERSIONS, find_archive
+
 SYSTEMS = ("lbm", "stereo", "moge", "pi3", "mvdiff")
 PLAIN = {system: import_module(f"{system}.plain") for system in SYSTEMS}
 SYNTH = {
@@ -794,6 +797,25 @@ def test_a_checkpoint_of_776e621_resumes(system, tmp_path):
     assert load(out)["step"] == 3 and not has_weights(run.model, old["model"])
     again = train(system, data, out, "--tiny", "--steps", 3)
     assert has_weights(again.model, run.model.state_dict())
+
+
+@pytest.mark.expensive
+@kept("pi3")
+def test_a_checkpoint_of_the_last_release_resumes(system, tmp_path, monkeypatch):
+    """With the recipe that it had, it reaches the losses that that version reached."""
+    released = ROOT / "tests/released"
+    about = json.loads((released / VERSIONS[-1] / system / "plain.json").read_text())
+    shutil.unpack_archive(find_archive(VERSIONS[-1], system, "plain"), tmp_path, filter="data")
+    if system == "mvdiff":  # its archive leaves out the frozen parts
+        for part in ("vae", "image_encoder", "scheduler"):
+            shutil.copytree(ROOT / "mvdiff/tiny" / part, tmp_path / "plain" / part)
+    monkeypatch.setitem(NARROW, system, ({}, about["model"]))
+    data = released / "data" / about["data"]
+    run = train(system, data, tmp_path / "plain", "--tiny", "--steps", 4)
+    third, fourth = losses(run.output)
+    # As much as processors differ: see ROUNDING in test_released.py
+    assert third == pytest.approx(about["losses"]["3"], rel=1e-3)
+    assert fourth == pytest.approx(about["losses"]["4"], rel=2e-2)
 
 
 @pytest.mark.expensive
