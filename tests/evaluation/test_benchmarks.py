@@ -1,6 +1,7 @@
 """`eval.py --benchmark` on tiny sets in the layout of each download.
 
 The networks are replaced by functions with a known error. pi3: test_benchmarks_pi3.py.
+test_official_scores.py compares the scores with those of the official programs.
 """
 
 import csv
@@ -73,8 +74,7 @@ def write_tapvid(path, counts=(1, 3)):
 
 
 @pytest.mark.parametrize("name", TAPVID)
-@pytest.mark.parametrize("error", one_of([0, 3], 3))
-def test_lbm(name, error, tmp_path, evaluate, monkeypatch):
+def test_lbm_settings_and_report(name, tmp_path, evaluate, monkeypatch):
     file, count, memory, published = TAPVID[name]
     write_tapvid(tmp_path / file)
 
@@ -85,9 +85,6 @@ def test_lbm(name, error, tmp_path, evaluate, monkeypatch):
         def track(video, queries):
             assert video.shape == (4, 256, 256, 3) and (queries == [1, 64, 64]).all()
             tracks = np.full((4, len(queries), 2), 64.0)
-            tracks[:2] = 0  # frames up to the query do not count
-            if len(queries) == 1:
-                tracks[..., 0] += error
             return tracks, np.ones(tracks.shape[:2], bool)
 
         return track
@@ -95,15 +92,13 @@ def test_lbm(name, error, tmp_path, evaluate, monkeypatch):
     monkeypatch.setattr(lbm, "tracker", tracker)
     monkeypatch.setattr(lbm, "check", forbidden)
     content, screen = evaluate(lbm, name, tmp_path)
-    # 3 pixels are within 3 of the 5 thresholds; the mean is over videos, not points
-    share = (60 + 100) / 2 if error else 100
     scores = content["benchmark"]["scores"]["this run"]
-    assert scores == pytest.approx({"aj": share, "delta_avg": share, "oa": 100})
+    assert scores == pytest.approx({"aj": 100, "delta_avg": 100, "oa": 100})
     incomplete = f"incomplete download: 2 of {count} videos"
     assert content["benchmark"]["deviations"] == [incomplete]
     assert screen.startswith(f"WARNING: {incomplete}")
     assert screen.endswith(f"NOT COMPARABLE: {incomplete}\n")
-    assert ["aj", f"{share:g}", published] in [line.split() for line in screen.splitlines()]
+    assert ["aj", "100", published] in [line.split() for line in screen.splitlines()]
     assert "published: --checkpoint official, in arXiv 2509.16527" in screen
 
 
@@ -194,54 +189,23 @@ def pairs(tmp_path):
     return tmp_path
 
 
-def predict_with_error(monkeypatch, error):
-    """The small pair's first 14 columns are off by `error`: 6 of its 24 non-occluded ones."""
-
+def predict_constant(monkeypatch):
     def match(model, left, right, iters, coarse_to_fine, scale, dtype):
         assert (model.max_disp, iters, coarse_to_fine, scale) == (416, 32, False, 1)
-        disparity = np.full(left.shape[:2], true[0], np.float32)
-        disparity[:, :14] += error if len(left) == 11 else 0
-        return disparity
+        return np.full(left.shape[:2], 10, np.float32)
 
-    true = [10]
     monkeypatch.setattr(stereo, "match", match)
     monkeypatch.setattr(stereo, "check_pairs", forbidden)
     monkeypatch.setattr(stereo, "free_memory", lambda device: 1)  # no reason to shrink
-    return true
-
-
-KITTI = {
-    "this run, mask all": {"d1_kitti": 100 * 14 * 10 / (128 * 40)},
-    "this run, mask noc": {"d1_kitti": 100 * 6 * 10 / (120 * 40)},
-}
 
 
 @pytest.mark.parametrize(
-    "name, count, error, expected",
-    [
-        ("middlebury", 15, 2.5, {"this run": {"bp2": 100 * 6 / 24 / 2}}),
-        (
-            "eth3d",
-            27,
-            1.5,
-            {
-                "this run, mask noc": {"bp1": 100 * 6 / 24 / 2},
-                "this run, mask all": {"bp1": 100 * 14 / 32 / 2},
-            },
-        ),
-        ("kitti12", 194, 4, KITTI),
-        ("kitti15", 200, 6, KITTI),
-        ("kitti15", 200, 4, {"this run, mask all": {"d1_kitti": 0}}),  # less than 5 % of 100
-    ],
+    "name, count", [("middlebury", 15), ("eth3d", 27), ("kitti12", 194), ("kitti15", 200)]
 )
-@pytest.mark.parametrize("perfect", one_of([True, False], False))
-def test_stereo(name, count, error, expected, perfect, pairs, evaluate, monkeypatch):
-    true = predict_with_error(monkeypatch, 0 if perfect else error)
-    true[0] = 100 if name == "kitti15" else 10
+def test_stereo_settings_and_report(name, count, pairs, evaluate, monkeypatch):
+    predict_constant(monkeypatch)
     content, screen = evaluate(stereo, name, pairs / name.rstrip("125"))
-    for column, scores in expected.items():
-        scores = dict.fromkeys(scores, 0) if perfect else scores
-        assert content["benchmark"]["scores"][column] == pytest.approx(scores)
+    assert content["small"]["per_image"]["epe"] == (90 if name == "kitti15" else 0)  # which KITTI
     assert content["benchmark"]["deviations"] == [f"incomplete download: 2 of {count} pairs"]
     assert content["benchmark"]["options"]["amp"] == "fp16" and not content["small"]["refined"]
     assert "published: --checkpoint 23-51-11/model_best_bp2.pth" in screen
@@ -253,7 +217,7 @@ def test_stereo(name, count, error, expected, perfect, pairs, evaluate, monkeypa
 
 @pytest.mark.expensive
 def test_stereo_with_all_pairs_other_sizes_or_no_masks(tmp_path, evaluate, monkeypatch):
-    predict_with_error(monkeypatch, 0)
+    predict_constant(monkeypatch)
     for number in range(15):
         write_middlebury(tmp_path / f"trainingH/s{number}", 11)
     _, screen = evaluate(stereo, "middlebury", tmp_path / "trainingH")
@@ -486,7 +450,7 @@ def test_mvdiff_without_the_package_for_lpips(gso, evaluate, monkeypatch):
     assert wrong["psnr"] == pytest.approx(20, abs=1e-4)  # -10 log10(0.1 ** 2)
     missing = "LPIPS needs an optional package: pip install lpips"
     assert content["benchmark"]["deviations"] == [missing, "incomplete download: 1 of 30 objects"]
-    assert "Wonder3D's protocol is not published" in screen and "(second hand)" in screen
+    assert "cannot be compared with the published ones" in screen and "(second hand)" in screen
     with pytest.raises(ValueError, match=missing):
         call(mvdiff.main, "--checkpoint", "small", "--data", gso, "--lpips")
 

@@ -1,5 +1,7 @@
 """`pi3/eval.py --benchmark` on the sets of pi3_downloads.py. In place of the network, a function
 tells the frames by their colour and answers from the made-up world, not from the readers.
+
+test_official_scores.py compares the scores with those of the official programs.
 """
 
 import csv
@@ -11,7 +13,6 @@ import numpy as np
 import pi3_downloads as world
 import pytest
 from runs import call, once, run
-from scipy.spatial.transform import Rotation
 
 from common import config
 from common.scoring.benchmarks import read_protocols
@@ -33,8 +34,8 @@ def download(tmp_path_factory):
 
 @pytest.fixture
 def evaluate(download, tmp_path, monkeypatch, capsys):
-    def evaluate(name, spoil=None, data=None, words=SMALL, code=0) -> SimpleNamespace:
-        """spoil(numbers, poses, local points) changes a perfect prediction in place."""
+    def evaluate(name, data=None, words=SMALL, code=0) -> SimpleNamespace:
+        """The results and the screen of a benchmark, with a perfect prediction."""
         passes = []
 
         def predict_scene(model, images, dtype, given):
@@ -47,8 +48,6 @@ def evaluate(download, tmp_path, monkeypatch, capsys):
             pixels = np.stack([(x + 0.5) * 8 / 7 - 0.5, (y + 0.5) * 8 / 7 - 0.5, 0 * x + 1], -1)
             rays = pixels @ np.linalg.inv(world.camera(name if name in world.FOCAL else "dtu")).T
             local = np.stack([world.distance(n) * rays for n in numbers])
-            if spoil:
-                spoil(numbers, poses, local)
             local /= 2  # a prediction has its own scale and axes
             poses[:, :3, 3] /= 2
             poses = world.pose(5) @ poses
@@ -76,7 +75,7 @@ def evaluate(download, tmp_path, monkeypatch, capsys):
 
 
 def test_every_benchmark_has_a_tiny_set():
-    assert world.WRITERS.keys() == PROTOCOLS.keys()
+    assert world.WRITERS.keys() == {name.removesuffix("-dense") for name in PROTOCOLS}
 
 
 def draws(*counts) -> list[list[int]]:
@@ -87,7 +86,7 @@ def draws(*counts) -> list[list[int]]:
 
 @pytest.mark.expensive
 @pytest.mark.parametrize("name", ["co3d", "re10k"])
-def test_angles(name, evaluate):
+def test_views_are_drawn_for_missing_sequences_too(name, evaluate):
     """The second sequence is missing, but takes its turn in the draw. Balls come after bananas."""
     first, _, *others = draws(50, 51, 53, 52) if name == "co3d" else draws(12, 13, 14)
     perfect = evaluate(name)
@@ -95,14 +94,6 @@ def test_angles(name, evaluate):
     assert [perfect.scores[key] for key in ("rra@5", "rta@5", "auc@30")] == [100, 100, 100]
     missing = "3 of 2506" if name == "co3d" else "2 of 1719"
     assert perfect.benchmark["deviations"][1:] == [f"incomplete download: {missing} sequences"]
-
-    def turn_the_first(numbers, poses, local):
-        poses[0, :3, :3] @= Rotation.from_euler("y", 20.5, degrees=True).as_matrix()
-
-    # 9 of 45 pairs are wrong below 21 degrees: at 20 of the 30 thresholds
-    scores = evaluate(name, turn_the_first).scores
-    assert (scores["rra@15"], scores["rra@30"], scores["rta@5"]) == pytest.approx((80, 100, 100))
-    assert scores["auc@30"] == pytest.approx(100 - 20 * 20 / 30)
 
 
 def test_co3d_without_the_published_lists(evaluate, tmp_path, capsys):
@@ -124,87 +115,19 @@ def test_re10k_without_its_list(evaluate, download, tmp_path):
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize(
-    "name, frames, degrees",
-    [("sintel", range(18), 20), ("tum", range(0, 270, 3), 60), ("scannet", range(0, 270, 3), 60)],
-)
-def test_trajectories(name, frames, degrees, evaluate):
-    words = ("--width", 14, "--metrics", "trajectory")
-    perfect = evaluate(name, words=words) if name != "sintel" else evaluate(name)
-    assert perfect.passes == [list(frames)]
-    assert max(perfect.scores["ate"], perfect.scores["rpe_trans"]) < 1e-5
-    assert perfect.scores["rpe_rot_deg"] < 0.05  # arccos of float32 rotations
-    if name == "scannet":
-        assert "incomplete download: 2 of 100 sequences" in perfect.screen
-        assert "Skipped for a missing pose (official rule): scene0708_00." in perfect.screen
-
-    def zigzag(numbers, poses, local):
-        poses[::2, 2, 3] += 3
-        poses[1::2, 2, 3] -= 3
-
-    # The best similarity shrinks the circle of radius 4 by 16 / (16 + 9)
-    scores = evaluate(name, zigzag, words=words[:2]).scores
-    assert scores["ate"] == pytest.approx(np.hypot(0.36 * 4, 0.64 * 3), rel=1e-5)
-    step = 2 * 4 * np.sin(np.radians(degrees) / 2)
-    assert scores["rpe_trans"] == pytest.approx(np.hypot(0.36 * step, 0.64 * 6), rel=1e-5)
+def test_scannet_reports_a_scene_with_a_lost_pose(evaluate):
+    screen = evaluate("scannet", words=("--width", 14)).screen
+    assert "incomplete download: 2 of 100 sequences" in screen
+    assert "Skipped for a missing pose (official rule): scene0708_00." in screen
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize(
-    "name, frames", [("7scenes", [0, 200]), ("nrgbd", [0, 500]), ("dtu", [0, 5]), ("eth3d", [0, 5])]
-)
-def test_points(name, frames, evaluate):
-    exact = 5e-4 if name == "7scenes" else 1e-5  # its registration rounds to millimetres
-    perfect = evaluate(name)
-    assert perfect.passes == [frames]
-    assert max(perfect.scores["acc"], perfect.scores["comp"]) < exact
+def test_points_of_eth3d(evaluate):
+    """The official scores check this benchmark only to 3 %."""
+    perfect = evaluate("eth3d")
+    assert perfect.passes == [[0, 5]]
+    assert max(perfect.scores["acc"], perfect.scores["comp"]) < 1e-5
     assert perfect.scores["nc"] > 0.999
-
-    def chessboard(numbers, poses, local):
-        """Every other point is 1 cm in front of the wall, the others behind: no motion helps."""
-        x, y = np.meshgrid(np.arange(56), np.arange(42))
-        local[..., 2] += 0.01 * (-1) ** (x + y)
-
-    scores = evaluate(name, chessboard).scores
-    assert (scores["acc"], scores["comp"]) == pytest.approx((0.01, 0.01), rel=0.02)
-
-
-@pytest.mark.expensive
-@pytest.mark.parametrize(
-    "name, frames, pixels, wrong",
-    [
-        ("sintel", range(18), 47 * 64, 1 / 18),
-        ("bonn", range(30, 140), 6 * 8, 0.1),
-        ("kitti", range(5, 115), 5 * 8, 0.1),
-    ],
-)
-def test_video_depth(name, frames, pixels, wrong, evaluate):
-    words = ("--width", 14)
-    perfect = evaluate(name, words=words)
-    assert perfect.passes == [list(frames)]
-    assert perfect.scores["valid_pixels"] == len(frames) * pixels
-    assert max(perfect.scores["abs_rel"], perfect.scores["scale_abs_rel"]) < 2e-4
-
-    def too_far(numbers, poses, local):
-        local[np.array(numbers) % 10 == 9] *= 1.5
-
-    # An L1 fit follows the other frames
-    scores = evaluate(name, too_far, words=words).scores
-    assert scores["abs_rel"] == pytest.approx(0.5 * wrong, abs=3e-4)
-    assert scores["scale_abs_rel"] == pytest.approx(0.5 * wrong, abs=3e-4)
-
-
-def test_sintel_clips_the_prediction_at_70_m(evaluate):
-    def sky(numbers, poses, local):
-        local[9] *= 12  # 72 m instead of 6
-
-    scores = evaluate("sintel", sky, words=("--width", 14, "--align", "median")).scores
-    assert scores["abs_rel"] == pytest.approx((70 - 6) / 6 / 18, rel=1e-4)
-
-
-def test_both_alignments_of_depth_are_weighted_by_pixels():
-    rows = [{"scale_abs_rel": 1.0, "valid_pixels": 30}, {"scale_abs_rel": 5.0, "valid_pixels": 10}]
-    assert evaluation.summary(rows)["scale_abs_rel"] == 2
 
 
 def test_scale_and_shift_can_be_fitted_on_all_pixels():
@@ -217,6 +140,7 @@ def test_scale_and_shift_can_be_fitted_on_all_pixels():
 def test_image_sizes(name, download):
     """Images of 4 : 3 become 518 x 392 for points, otherwise 512 x 378 and then 504 x 378."""
     rules = PROTOCOLS[name]
+    name = name.removesuffix("-dense")
     reader = open_reader(rules.options.kind, download(name), "test", **rules.reader)
     args = SimpleNamespace(**rules.options, pictures=None)
     scene, _ = protocol.read_views(reader, 0, [0, 1], args)
