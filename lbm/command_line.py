@@ -39,8 +39,8 @@ def _translate(cfg: Config) -> None:
     freeze = cfg.last_given("freeze_encoder")
     if freeze and freeze.value is not None:
         _set_frozen(cfg, freeze)
-    in_validation = ["val.videos", "val.memory_size"] if cfg.val.root else []
-    check_numbers(cfg, "trained_stages", "model.backbone_dim", *in_validation)
+    scored = ["val.videos", "val.memory_size", "model.spatial_penalty"]
+    check_numbers(cfg, "trained_stages", "model.backbone_dim", *(scored if cfg.val.root else []))
 
 
 def _set_data(cfg: Config, data: Given) -> None:

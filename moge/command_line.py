@@ -11,7 +11,7 @@ from common import config, optim
 from common.command_line import add_group, check_loss_rows, follows_data, groups_naming, inside
 from common.command_line import is_overridden, number_of, only_entry, path_of, put, put_default
 from common.command_line import Idle, check_numbers, idle_entries, inherited, is_chosen, misspelt
-from common.command_line import Fault, misspelt_switches
+from common.command_line import Fault, is_in_recipe, misspelt_switches
 from common.config import Config, Given
 from common.files import storage
 from common.options import presets
@@ -238,6 +238,9 @@ def idle_options(cfg: Config, model: Any, sets: RunData) -> Iterator[Idle]:
     if {"embed_dim", "depth", "num_heads"} <= sizes.keys() and cfg.last_given("model.encoder"):
         fault = "no effect on the encoder's size: set model.encoder_options.embed_dim and so on"
         yield Fault("model.encoder", fault)
+    label = cfg.last_given("data.replay_label_type")
+    if label and not cfg.data.replay and not is_in_recipe(cfg, label):
+        yield label.key, "data.replay is 0"
     holes = "null (pixels without depth count as valid)"
     yield from misspelt(cfg, "data.datasets.*.finite_depth_mask", ("only_known", None), holes)
     yield from misspelt(cfg, "model.*.ffn_layer", ("mlp", "swiglufused"), "swiglufused")

@@ -41,7 +41,7 @@ def _translate(cfg: Config) -> bool:
         put(cfg, val, "val.objects", 0)
     elif val and val.name == "val" and cfg.val.objects == 0:
         put(cfg, val, "val.objects", cfg.defaults.val.objects)
-    check_numbers(cfg, "data.max_objects", "model.layers_per_block")
+    check_numbers(cfg, "data.max_objects")
     return assumes_resume
 
 
@@ -128,6 +128,8 @@ def idle_options(cfg: Config, unet: Any) -> Iterator[Idle]:
         yield Fault("lr_scheduler", "no restarts: cosine_with_restarts is one cycle, as is cosine")
     if cfg.loss.snr_gamma is None:
         yield "loss.snr_rule", "loss.snr_gamma is null"
+    if not cfg.model.multiview_attention:
+        yield "model.sparse_mv_attention", "model.multiview_attention is off"
     if cfg.lr_scheduler == "constant":
         yield "warmup_steps", "lr_scheduler is constant"
 

@@ -23,24 +23,10 @@ def migrate(saved: dict, model: nn.Module, optimizer: torch.optim.Optimizer) -> 
         names = order_in_8b84466(saved, model, optimizer)
     else:
         names = list(numbered(model, optimizer))
-        moments = saved["optimizer"]["optimizer"]
-        if len(moments["state"]) == len(names):  # pi3 also listed its unused mask token
-            moments = _only_with_moments(moments)
-            saved = saved | {"optimizer": saved["optimizer"] | {"optimizer": moments}}
-        check_moments(optimizer, moments)
+        check_moments(optimizer, saved["optimizer"]["optimizer"])
     groups = [{"params": list(range(len(names))), "param_names": names}]
     moments = saved["optimizer"]["optimizer"] | {"param_groups": groups}
     return saved | {"optimizer": saved["optimizer"] | {"optimizer": moments}}
-
-
-def _only_with_moments(saved: dict) -> dict:
-    """Renumbers an optimizer's state without the parameters that never had a gradient."""
-    numbers = {old: new for new, old in enumerate(sorted(saved["state"]))}
-    groups = []
-    for group in saved["param_groups"]:
-        groups.append(group | {"params": [numbers[it] for it in group["params"] if it in numbers]})
-    state = {numbers[old]: moments for old, moments in saved["state"].items()}
-    return {"state": state, "param_groups": groups}
 
 
 def check_moments(optimizer: torch.optim.Optimizer, saved: dict) -> None:

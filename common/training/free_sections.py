@@ -14,7 +14,9 @@ from ..config import Config
 def check_sections(cfg: Config) -> None:
     """Raises ValueError for a loss term or an optimizer from which none can be built."""
     for label, row in cfg.loss.items():
-        for name, term in row.items() if isinstance(row, dict) else ():
+        if not isinstance(row, dict):
+            raise ValueError(f"'loss.{label}' must be a section of loss terms: write {{}} for none")
+        for name, term in row.items():
             if not isinstance(term, dict):
                 fault = f"'loss.{label}.{name}' must be a loss term, not {term}"
                 raise ValueError(f"{fault}: to turn one off, set loss.LABEL_TYPE.TERM.weight=0")
@@ -23,6 +25,9 @@ def check_sections(cfg: Config) -> None:
         source = option.file if option and option.file else "the command line"
         fault = f"{source} replaces `optimizer`, without a list of `params`"
         raise ValueError(f"{fault}: to change one key, write it with a dot, as optimizer.betas")
+    for key, value in config.flatten({"optimizer": cfg.optimizer}, lists=True).items():
+        if key.endswith((".include", ".exclude")) and value is None:
+            raise ValueError(f"'{key}' must be a list of patterns: write [] for none")
 
 
 def idle_losses(cfg: Config, labels: Collection[str]) -> Iterator[Idle]:
@@ -33,6 +38,8 @@ def idle_losses(cfg: Config, labels: Collection[str]) -> Iterator[Idle]:
     for label in sorted(labels):
         for name, term in (cfg.loss.get(label) or {}).items():
             key = f"loss.{label}.{name}"
+            if term.get("weight") == 0:
+                yield f"{key}.function {key}.params", f"{key}.weight is 0"
             for other in sorted(term.keys() - {"function", "weight", "params", "optional"}):
                 remedy = f"set {key}.weight, or {key}.params.{other}"
                 yield f"{key}.{other}", f"a term has only function, weight and params: {remedy}"
@@ -63,6 +70,10 @@ def idle_in_groups(cfg: Config, model: nn.Module) -> Iterator[Idle]:
         for kind, listed in patterns.items():
             if kind not in ("include", "exclude"):
                 yield f"{key}.params.{kind}", "only include and exclude select parameters"
+                continue
+            if isinstance(listed, str):
+                fault = f"a text, whose letters are read as patterns: write ['{listed}']"
+                yield Fault(f"{key}.params.{kind}", fault)
                 continue
             for pattern in listed:
                 if not any(optim.chosen(name, {"include": [pattern]}) for name in parameters):

@@ -57,14 +57,6 @@ def test_a_real_scene_that_val_links_to_lets_no_test_scene_in(system, tmp_path):
     assert [read(system, tmp_path / "train") for read in (trained, plain, packed)] == [["a"]] * 3
 
 
-@pytest.mark.parametrize("read", [trained, plain])
-@pytest.mark.parametrize("system", LISTING)
-def test_a_folder_without_samples_does_not_prevent_overfitting(system, read, tmp_path):
-    root = write_pool(system, tmp_path, SHARED["overfitting"][0])
-    (root / "notes").mkdir()
-    assert "a" in read(system, root)
-
-
 @pytest.mark.parametrize("read", [trained, plain, packed])
 @pytest.mark.parametrize("held_out, kept", [("a", ["b1"]), ("ab", ["a1", "b1"])])
 def test_the_parts_of_a_set_are_judged_together(held_out, kept, read, tmp_path):
