@@ -13,7 +13,7 @@ KEEP = PYTHONDONTWRITEBYTECODE= MALLOC_MMAP_THRESHOLD_=1073741824 MALLOC_TRIM_TH
 JOBS ?= auto
 PYTEST = $(KEEP) $(PY) -m pytest -n $(JOBS) --dist worksteal
 
-SMOKE = -m "not slow and not rule" $(shell cat tests/smoke.txt)
+SMOKE = -m "not slow and not rule" $(shell cat tests/smoke.txt) --ignore tests/parity/test_official_scores.py
 
 # The tested versions. `make test CONSTRAINTS=` installs the newest ones into a new .venv instead.
 CONSTRAINTS ?= constraints.txt
