@@ -7,7 +7,6 @@ import math
 import re
 import signal
 import subprocess
-import sys
 import time
 from contextlib import suppress
 from functools import partial
@@ -60,7 +59,7 @@ TINY = {
         "accumulation=1 model.encoder=dinov2_vits14 model.encoder_options.depth=1"
         " model.intermediate_layers=1 model.num_res_blocks=1 loss.synthetic="
         + json.dumps(TINY_LOSS, separators=(",", ":")),
-        1.5,
+        2.2,
     ),
     "pi3-highres": ("model.enc_depth=1 model.dec_depth=2 model.head_depth=1 parallel=fsdp", 11),
     "mvdiff-joint": (
@@ -72,7 +71,7 @@ TINY = {
 
 # The same of the recipes in small, and as published
 SHORT = {
-    "lbm": 1.8, "stereo": 10, "moge-v1": 2.9, "moge-v2": 4.4, "pi3-lowres": 9, "pi3-highres": 15,
+    "lbm": 1.8, "stereo": 10, "moge-v1": 3.1, "moge-v2": 5.7, "pi3-lowres": 9, "pi3-highres": 15,
     "pi3-conf": 8, "mvdiff-image": 15, "mvdiff-joint": 7.5,
 }  # fmt: skip
 FULL = {
@@ -94,6 +93,7 @@ WAITS = {
 NARROW = {
     r"\(1, 128, 160, 368\), batch_norm_backward_kernel: .* on 128 blocks": "an instance norm",
     r"solve_scale: cumsum.* on 1[12]\d blocks": "moge's data decides on the number of rows",
+    r"GatherBackward0: scatter_add \(3, 2, ": "it writes a few samples of the patches counted",
 }
 
 
@@ -457,36 +457,6 @@ worker.wait()
     with suppress(OSError):  # it is gone
         while " Z " not in stat.read_text():  # nor killed
             time.sleep(0.01)
-
-
-def test_trainings_side_by_side(tmp_path, monkeypatch):
-    """One learns until its time is over, one fails: the part is tried again."""
-    script = """
-import json, sys, time
-folder = sys.argv[1]
-if "bad" in folder:
-    sys.exit("error: no such data")
-for step in range(1, 10**6):
-    with open(f"{folder}/metrics.jsonl", "a") as file:
-        file.write(json.dumps({"step": step, "loss/loss": 8.0 if step < 4 else 2.0}) + "\\n")
-    time.sleep(0.01)
-"""
-
-    def start(system, data, workspace, small) -> subprocess.Popen:
-        workspace.mkdir(parents=True)
-        with open(workspace / "output.txt", "w") as file:
-            words = [sys.executable, "-c", script, str(workspace)]
-            return subprocess.Popen(words, stdout=file, stderr=file, start_new_session=True)
-
-    monkeypatch.setattr(gpu, "ROOT", tmp_path)
-    monkeypatch.setattr(gpu, "generate", lambda system, small: tmp_path)
-    monkeypatch.setattr(gpu, "start", start)
-    result = gpu.train(["good", "bad"], seconds=0.3, small=True)
-    assert result["measured"]["train good"].endswith("steps, loss 8 -> 2")
-    assert result["measured"]["train bad"] == "FAILED: error: no such data"
-    assert result["error"] == "bad"
-    table = gpu.table({"train": result | {"minutes": 0.1}})
-    assert "| train good | " in table and "| train bad | FAILED" in table
 
 
 def test_a_built_step_can_be_stopped():

@@ -7,24 +7,33 @@ weights of `base`, and are compared with `small`.
 import json
 import re
 import shutil
+from functools import cache, partial
 from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
+from types import SimpleNamespace
+from unittest import mock
 
+import numpy as np
 import pytest
 import torch
 import yaml
 from huggingface_hub import constants
 from repetitions import repetition
 from runs import ROOT, call, run
+from scipy.spatial import KDTree
+from scipy.spatial.transform import Rotation
 
+import synth.mvdiff
+import synth.stereo
 from common.files.mapped import save_safetensors
 from common.weights import NoRandomInit, read_weights
 from common.zoo.pretrained import ENCODER
 from lbm.model import LBM
+from pi3.model import Pi3, Pi3X
 from pi3.weights import new_network
 
 SCRIPT = ROOT / "tests" / "official" / "check.py"
-SCORES = re.compile(r"^(\w+ \S+): .* (\S+), \w+ (\S+): (passed|FAILED)$", re.MULTILINE)
+SCORES = re.compile(r"(?m)^(\w+ \S+): .* (\S+), \w+ (\S+), trivial .*: (passed|FAILED)$")
 
 
 @pytest.fixture(scope="module")
@@ -37,7 +46,6 @@ def program():
         spec.loader.exec_module(module)
     module.SCENES = 1
     module.FRAMES = 4
-    module.SHELF = ("03", "09")
     return module
 
 
@@ -136,7 +144,7 @@ def test_a_checkpoint_below_base_fails(check, cached):
     put_lbm(cached, "small")
     verdicts, output = check("lbm=official", code=1)
     assert verdicts == {"lbm official": "FAILED"}
-    score, base = re.search(r"AJ \(%\) (\S+), base (\S+):", output).groups()
+    score, base = re.search(r"AJ \(%\) (\S+), base (\S+),", output).groups()
     assert 0 < float(score) < float(base)
 
 
@@ -234,7 +242,8 @@ def test_the_large_models(check, with_encoder):
 def test_stereo_takes_a_file(check, program, cached, tmp_path, monkeypatch):
     """`small` and `base` are level on this pair, so the score to beat is given: half the pixels."""
     measure = program.measure
-    given = lambda folder, name: 50.0 if name == "base" else measure(folder, name)
+    half = program.Result(50.0, 100.0)
+    given = lambda folder, name: half if name == "base" else measure(folder, name)
     given.cache_clear = measure.cache_clear
     monkeypatch.setattr(program, "measure", given)
     weights, config = included("stereo", "small")
@@ -252,3 +261,142 @@ def test_the_chair_keeps_its_framing(program, cached):
     put_mvdiff(cached, *included("mvdiff", "base"))
     program.measure.cache_clear()
     assert program.measure("mvdiff", "official") == program.measure("mvdiff", "base")
+
+
+# ------------------------------------------------------------------------------ known outputs
+
+
+def network(infer, kind=None, **attributes):
+    model = mock.NonCallableMock(kind or [])
+    model.configure_mock(infer=infer, **attributes)
+    return model
+
+
+def shelf_poses(program) -> np.ndarray:
+    """The script's cameras as camera-to-world matrices."""
+    poses = np.tile(np.eye(4), (len(program.SHELF), 1, 1))
+    poses[1:, :3, :3] = Rotation.from_rotvec(program.ROTATIONS, degrees=True).as_matrix()
+    poses[1:, :3, 3] = program.POSITIONS
+    return poses
+
+
+def test_the_stored_cameras_align_the_measured_depth(program):
+    to_rays = np.linalg.inv(np.loadtxt(ROOT / "demo/shelf/intrinsics.txt")).T
+    clouds = []
+    for depth in program.read_shelf()[1]:
+        v, u = np.argwhere(depth > 0)[::10].T
+        clouds.append(depth[v, u, None] * np.stack([u, v, np.ones_like(u)], 1) @ to_rays)
+    first = KDTree(clouds[0])
+    gap = lambda points: np.median(first.query(points)[0])
+    for cloud, pose in zip(clouds[1:], shelf_poses(program)[1:], strict=True):
+        assert gap(cloud @ pose[:3, :3].T + pose[:3, 3]) < min(0.02, gap(cloud) / 2)
+
+
+def lbm_with(program, change):
+    clip = program.generate_clip(0)
+    tracks = change(clip["coords"].swapaxes(0, 1))
+    return network(lambda *_: {"tracks": tracks, "visible": change(~clip["occluded"].T)})
+
+
+def moge_with(program, change, metric=True):
+    depths = iter(change(program.read_shelf()[1]))
+    return network(lambda *_, **__: {"depth": next(depths)}, scale_head=metric or None)
+
+
+def pi3_with(program, change, metric=True, cameras=np.copy):
+    points = change(program.read_shelf()[1])[..., None].repeat(3, -1)
+    out = {"local_points": points, "camera_poses": cameras(shelf_poses(program))}
+    return network(lambda _: out, Pi3X if metric else Pi3)
+
+
+def stereo_with(program, change):
+    pair = synth.stereo.pair(0, 0, (256, 320), stream=program.STREAM)
+    return network(lambda *_: change(pair["disparity_left"]))
+
+
+def mvdiff_with(program, change):
+    normals = []
+    for name, view in synth.mvdiff.views(0, 0, 256, chair=True).items():
+        in_front_axes = change(view["normals"]) * ([-1, 1, -1] if name == "back" else 1)
+        normals.append(np.uint8(127.5 * (in_front_axes.clip(-1, 1) + 1)))
+    return network(lambda *_, **__: {"normal": normals}, unet=SimpleNamespace(steps=1))
+
+
+STAND_INS = {
+    "lbm": lbm_with,
+    "moge": moge_with,
+    "pi3": pi3_with,
+    "stereo": stereo_with,
+    "mvdiff": mvdiff_with,
+}
+CONSTANT = dict.fromkeys(STAND_INS, lambda truth: np.full_like(truth, np.median(truth)))
+CONSTANT["lbm"] = lambda tracks: tracks[:1].repeat(len(tracks), 0)
+CONSTANT["mvdiff"] = lambda normals: np.zeros_like(normals) + np.array([0, 0, 1])
+RENDERERS = {"synth.stereo.pair": cache(synth.stereo.pair)}
+RENDERERS["synth.mvdiff.views"] = cache(synth.mvdiff.views)
+
+
+@pytest.fixture
+def passes(program, monkeypatch, capsys):
+    """A function that tells whether a network passes whose output is change(ground truth). Any
+    score beats the reference's, so that the other checks decide.
+    """
+    for name, renderer in RENDERERS.items():
+        monkeypatch.setattr(name, renderer)
+
+    def passes(folder: str, change=np.copy, **options) -> bool:
+        task = program.TASKS[folder]
+        results = {"mine": task.score(STAND_INS[folder](program, change, **options))}
+        results["base"] = program.Result(-np.inf if task.higher_is_better else np.inf, 0)
+        monkeypatch.setattr(program, "measure", lambda _, name: results[name])
+        code = call(program.main, f"{folder}=mine")
+        assert capsys.readouterr().out.endswith("FAILED\n" if code else "passed\n")
+        return code == 0
+
+    return passes
+
+
+@pytest.mark.expensive
+@pytest.mark.parametrize("folder", STAND_INS)
+def test_exact_output_passes_and_constant_output_fails(passes, folder):
+    assert passes(folder)
+    assert not passes(folder, CONSTANT[folder])
+
+
+@pytest.mark.expensive
+@pytest.mark.parametrize("folder", ["moge", "pi3"])
+def test_only_metric_networks_need_the_right_unit(passes, folder):
+    for factor, is_close in {0.3: False, 0.4: True, 2.5: True, 1000: False}.items():
+        assert passes(folder, partial(np.multiply, factor)) == is_close
+    assert passes(folder, partial(np.multiply, 1000), metric=False)
+
+
+def moved(poses: np.ndarray, factor: float) -> np.ndarray:
+    poses = poses.copy()
+    poses[:, :3, 3] *= factor
+    return poses
+
+
+WRONG_CAMERAS = {
+    "inverted": np.linalg.inv,
+    "still": lambda poses: poses[:1].repeat(len(poses), 0),
+    "only turning": partial(moved, factor=0),
+    "moving backwards": partial(moved, factor=-1),
+    "OpenGL's axes": lambda poses: poses * [1, -1, -1, 1],
+    "not finite": lambda poses: poses * np.nan,
+}
+
+
+@pytest.mark.expensive
+@pytest.mark.parametrize("fault", WRONG_CAMERAS)
+def test_wrong_cameras_fail(passes, fault):
+    assert not passes("pi3", cameras=WRONG_CAMERAS[fault])
+
+
+@pytest.mark.expensive
+def test_cameras_may_have_any_origin_and_scale(passes):
+    assert passes("pi3", metric=False, cameras=lambda poses: poses[2] @ moved(poses, 7))
+
+
+def test_the_help_says_what_is_not_checked(check):
+    assert "Not checked: " in check("--help", code=0)[1]

@@ -1,0 +1,258 @@
+"""The verdicts and exit codes of `make gpu`, mostly with stand-ins for the trainings."""
+
+import json
+import math
+import re
+import signal
+import sys
+import time
+from importlib import import_module
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+import torch
+from huggingface_hub import constants
+from runs import ROOT, call, generated, run
+
+from bench import gpu
+from common.weights import NoRandomInit
+
+FALLING = np.linspace(8, 2, 40).tolist()
+TOO_LARGE = "does not fit this card"
+TRACEBACK = 'Traceback (most recent call last):\n  File "train.py", line 1, in <module>\n'
+HINTS = """
+CUDA kernel errors might be asynchronously reported at some other API call.
+For debugging consider passing CUDA_LAUNCH_BLOCKING=1
+Compile with `TORCH_USE_CUDA_DSA` to enable device-side assertions.
+"""
+NO_MEMORY = {
+    "allocator": "torch.OutOfMemoryError: CUDA out of memory. Tried to allocate 2.00 GiB.",
+    "driver": f"torch.AcceleratorError: CUDA error: out of memory{HINTS}",
+    "cublas": "RuntimeError: CUDA error: CUBLAS_STATUS_ALLOC_FAILED when calling `cublasCreate`",
+}
+CRASHES = {
+    "bug": "KeyError: 'depth'",
+    "host memory": "RuntimeError: DefaultCPUAllocator: can't allocate memory",
+    "after a caught lack": f"{NO_MEMORY['allocator']}\n{TRACEBACK}KeyError: 'depth'",
+}
+PARTS = ["step lbm", "train lbm"]
+
+
+def ending(error: str) -> str:
+    """A program that fails as Python does with this exception."""
+    return f"import sys; sys.exit({TRACEBACK + error!r})"
+
+
+@pytest.fixture
+def make_gpu(tmp_path_factory, tmp_path, monkeypatch, capsys):
+    """A function that runs the command. lbm's training logs `losses`; it and every step then run
+    `program`. The other trainings learn until they are stopped.
+    """
+    launch = gpu.launch
+    monkeypatch.setattr(signal, "signal", lambda *_: None)
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
+    monkeypatch.setattr(gpu, "generate", lambda *_: tmp_path)
+    clock = SimpleNamespace(**vars(time) | {"sleep": lambda _: time.sleep(0.01)})
+    monkeypatch.setattr(gpu, "time", clock)
+
+    def make_gpu(*parts, losses=FALLING, program="pass") -> SimpleNamespace:
+        started = {}
+        running = []
+
+        def start(system, data, workspace, small):
+            workspace.mkdir(parents=True)
+            with open(workspace / "metrics.jsonl", "w") as file:
+                for step, loss in enumerate(losses if system == "lbm" else FALLING, 1):
+                    row = loss if isinstance(loss, dict) else {"loss/loss": loss}
+                    print(json.dumps({"step": step} | row), file=file)
+            assert system not in started
+            running.append(1 + sum(it.poll() is None for it in started.values()))
+            code = program if system == "lbm" else "import time; time.sleep(60)"
+            with open(workspace / "output.txt", "w") as file:
+                started[system] = launch(["-S", "-c", code], file)
+            if system == "lbm":
+                started[system].wait()
+            return started[system]
+
+        def step(*_) -> dict:
+            gpu.python("-S", "-c", program)
+            return {"measured": "1 s"}
+
+        monkeypatch.setattr(gpu, "ROOT", tmp_path_factory.mktemp("root"))
+        monkeypatch.setattr(gpu, "start", start)
+        monkeypatch.setattr(gpu, "step_beside_plan", step)
+        code = call(gpu.main, *parts, "--small", "--seconds", 0.01, "--out", tmp_path)
+        screen = capsys.readouterr().out
+        assert screen.endswith((tmp_path / "cpu-small.md").read_text())
+        rows = dict(re.findall(r"(?m)^\| (.*?) \| (.*?) \|", screen)[1:])
+        return SimpleNamespace(
+            code=code, screen=screen, rows=rows, started=started, running=running
+        )
+
+    return make_gpu
+
+
+@pytest.mark.parametrize("parts", [[], ["train"], ["train", "train pi3"]], ids=str)
+def test_the_trainings_run_one_at_a_time(make_gpu, parts):
+    result = make_gpu(*parts)
+    assert list(result.started) == list(gpu.TRAIN) and result.running == [1] * 5
+    assert all(process.poll() is not None for process in result.started.values())
+    assert result.code == 0 and f"{len(result.rows)} passed, 0 failed" in result.screen
+    assert re.search(r"roughly \d+ min", result.screen.splitlines()[0])
+
+
+@pytest.mark.parametrize("part", PARTS)
+@pytest.mark.parametrize("kind", CRASHES)
+def test_a_crash_fails_and_the_next_part_runs(make_gpu, part, kind):
+    result = make_gpu(part, "train pi3", program=ending(CRASHES[kind]))
+    assert result.code == 1 and "1 passed, 1 failed, 0 too large" in result.screen
+    assert result.rows[part].startswith(f"FAILED: {CRASHES[kind].splitlines()[-1]}")
+
+
+@pytest.mark.parametrize("part", PARTS)
+def test_the_table_names_a_cuda_error_and_not_the_hints_below_it(make_gpu, part):
+    error = "torch.AcceleratorError: CUDA error: an illegal memory access was encountered"
+    result = make_gpu(part, program=ending(error + HINTS))
+    assert result.code == 1 and error in result.rows[part]
+
+
+@pytest.mark.parametrize("part", PARTS)
+def test_a_killed_part_fails_with_its_signal(make_gpu, part):
+    program = "import os; print('lbm ...', flush=True); os.kill(os.getpid(), 9)"
+    result = make_gpu(part, program=program)
+    assert result.code == 1 and "signal 9" in result.rows[part]
+
+
+def test_a_training_without_a_step_fails(make_gpu):
+    assert make_gpu("train lbm", losses=[]).code == 1
+
+
+@pytest.mark.parametrize(
+    "row", [None, math.nan, math.inf, {"loss/loss": 3.0, "loss_max": None}], ids=str
+)
+def test_one_loss_that_is_not_finite_fails(make_gpu, row):
+    result = make_gpu("train lbm", losses=[*FALLING[:20], row, *FALLING[20:]])
+    assert result.code == 1 and "not finite by step 21" in result.rows["train lbm"]
+
+
+RISING = {f"{rows} rows": np.linspace(2, 39, rows).tolist() for rows in (2, 6, 9, 10, 200)}
+RISING["after an early spike"] = [2.0, 45.0, *np.linspace(2, 39, 60).tolist()]
+
+
+@pytest.mark.parametrize("kind", RISING)
+def test_a_rising_loss_fails(make_gpu, kind):
+    result = make_gpu("train lbm", losses=RISING[kind])
+    assert result.code == 1 and "the loss rose" in result.rows["train lbm"]
+
+
+@pytest.mark.parametrize("rows", [1, 2, 5, 10, 60])
+def test_noise_is_no_failure(rows, tmp_path):
+    """Level losses that vary by 15 %. The longer runs end in a spike."""
+    for losses in np.random.default_rng(0).lognormal(1, 0.15, (50, rows)):
+        losses[-1] *= 20 if rows >= 10 else 1
+        lines = [json.dumps({"step": i, "loss/loss": it}) for i, it in enumerate(losses, 1)]
+        (tmp_path / "metrics.jsonl").write_text("\n".join(lines) + '\n{"step": ')
+        assert gpu.learnt(tmp_path, None).startswith(f"{rows} steps, loss ")
+
+
+@pytest.mark.parametrize("part", PARTS)
+@pytest.mark.parametrize("kind", NO_MEMORY)
+def test_a_part_that_does_not_fit_neither_passes_nor_fails(make_gpu, part, kind):
+    result = make_gpu(part, program=ending(NO_MEMORY[kind]))
+    assert result.code == 0 and result.rows == {part: TOO_LARGE}
+    assert "0 passed, 0 failed, 1 too large" in result.screen
+
+
+def test_a_lack_of_memory_does_not_excuse_the_tests(make_gpu, monkeypatch):
+    program = ending(NO_MEMORY["allocator"])
+    monkeypatch.setattr(gpu, "gpu_tests", lambda: gpu.python("-S", "-c", program))
+    assert make_gpu("tests").code == 1
+
+
+@pytest.mark.parametrize("error", [CRASHES["bug"], NO_MEMORY["allocator"]])
+def test_a_rerun_repeats_only_the_training_that_has_not_passed(make_gpu, error):
+    make_gpu("train", program=ending(error))
+    again = make_gpu("train")
+    assert list(again.started) == ["lbm"] and "5 passed, 0 failed, 0 too large" in again.screen
+
+
+def test_the_trainings_that_ran_side_by_side_are_repeated(make_gpu, tmp_path):
+    earlier = {"train": {"measured": {"train lbm": "40 steps, loss 2 -> 39"}, "minutes": 5}}
+    (tmp_path / "cpu-small.json").write_text(json.dumps(earlier))
+    result = make_gpu("train")
+    assert len(result.started) == 5 and "2 -> 39" not in result.screen
+
+
+# ------------------------------------------------------------------------------ the real scripts
+
+WITH_FAULT = """
+import runpy, sys, torch
+
+def fault(module, inputs, output):
+    if isinstance(module, torch.nn.Conv2d) and torch.is_grad_enabled():
+        {}
+
+torch.nn.modules.module.register_module_forward_hook(fault)
+sys.argv.pop(0)
+runpy.run_path(sys.argv[0], run_name="__main__")
+"""
+RAISE = "raise torch.OutOfMemoryError('CUDA out of memory. Tried to allocate 2.00 GiB.')"
+SCENES = dict.fromkeys(gpu.TRAIN, "--scenes 4 --val_scenes 0 --size 64x64")
+SCENES["pi3"] = "--scenes 1 --val_scenes 0 --frames 12 --size 48x64"
+SCENES["mvdiff"] = "--scenes 8 --size 32x32"
+
+
+@pytest.fixture
+def command(tmp_path_factory, tmp_path, monkeypatch):
+    """A function that returns the words with which a training is started, and its data."""
+    monkeypatch.setattr(gpu, "launch", lambda words, output: words)
+
+    def command(system: str, small: bool):
+        data = generated(tmp_path_factory, system, *SCENES[system].split())
+        return gpu.start(system, data, tmp_path / "run", small), data
+
+    return command
+
+
+@pytest.mark.expensive
+@pytest.mark.parametrize(
+    "fault, verdict",
+    [(RAISE, TOO_LARGE), ("return output * torch.nan", "FAILED: the loss was not finite")],
+    ids=["memory", "nan"],
+)
+def test_the_verdict_on_what_a_real_training_writes(fault, verdict, command, tmp_path):
+    words, data = command("lbm", small=True)
+    words += [f"data.root={data}/movi_f", "val.root=null", "workers=0", "max_steps=2"]
+    (tmp_path / "start.py").write_text(WITH_FAULT.format(fault))
+    code = int(fault == RAISE)
+    (tmp_path / "run/output.txt").write_text(run(tmp_path / "start.py", *words, code=code))
+    assert gpu.learnt(tmp_path / "run", code).startswith(verdict)
+
+
+class Built(BaseException):
+    """The network has all its initial weights."""
+
+
+@pytest.mark.expensive
+@pytest.mark.parametrize("system", gpu.TRAIN)
+def test_the_published_networks_are_built_without_a_download(
+    system, command, tmp_path, monkeypatch
+):
+    def built(*_, **__):
+        raise Built
+
+    def download(url, *_, **__):
+        pytest.fail(f"downloads {url}")
+
+    words, _ = command(system, small=False)
+    train = import_module(f"{system}.train")
+    monkeypatch.chdir(ROOT)
+    monkeypatch.setenv("TORCH_HOME", str(tmp_path / "torch"))
+    monkeypatch.setattr(torch.hub, "download_url_to_file", download)
+    monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "hub"))
+    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
+    monkeypatch.setattr(train, "build_state", built)
+    monkeypatch.setattr(sys, "argv", [*words, "workers=0"])
+    with NoRandomInit(), pytest.raises(Built):
+        train.main()

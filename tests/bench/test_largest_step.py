@@ -1,0 +1,65 @@
+"""Benchmarks and plans count a run's largest step, not its first."""
+
+import re
+
+import pytest
+
+from bench import plan
+from bench.recipes import configured_step, read_config, recipe_words
+
+AREAS = "data.image_sizes=null data.area_range=[4096,16384] data.aspect_ratio_range=[1,2]"
+SIZES = "data.image_sizes=[[64,32],[96,96],[128,32]]"
+
+
+class Called(Exception):
+    """Holds the arguments of a network."""
+
+
+def network_inputs(system: str, words: list[str]) -> tuple:
+    def stop(module, arguments):
+        raise Called(*arguments)
+
+    cfg = read_config(system, [*words, "batch_size=1", "ema=false"])
+    step, state, _ = configured_step(system, cfg, "cpu")
+    state.model.register_forward_pre_hook(stop)
+    with pytest.raises(Called) as called:
+        step()
+    return called.value.args
+
+
+def tiny(system: str, options: str) -> list[str]:
+    return ["--config", f"{system}/configs/tiny.yaml", *options.split()]
+
+
+@pytest.mark.expensive
+@pytest.mark.parametrize("system", ["stereo", "moge"])
+@pytest.mark.parametrize("options, side", [(SIZES, 96), (AREAS, 128)], ids=["sizes", "areas"])
+def test_the_largest_images(system, options, side):
+    image, *_ = network_inputs(system, tiny(system, options))
+    assert image.shape[-2:] == (side, side)
+
+
+def test_the_most_tokens():
+    options = "model.num_tokens_range=[20,90] low_resolution_training_steps=100"
+    assert network_inputs("moge", tiny("moge", options))[1] == 90
+
+
+@pytest.mark.parametrize(
+    "system, options, share",
+    [
+        ("stereo", SIZES, 5 / 9),
+        ("stereo", AREAS, 5 / 8),
+        ("moge", "model.num_tokens_range=[30,90]", 2 / 3),
+    ],
+)
+def test_hours_are_those_of_the_mean_step(system, options, share):
+    cfg = read_config(system, tiny(system, options))
+    assert plan.take_largest_size(system, cfg) == pytest.approx(share)
+
+
+@pytest.mark.parametrize("recipe", ["moge-v1", "moge-v2"])
+def test_the_advice_for_moge_lowers_the_tokens(recipe):
+    """Smaller images save little, as the network resizes them to its number of tokens."""
+    advice = re.findall(r"[\w.]+=(?:\[.*?\]|\w+)", plan.SMALLER["moge"])
+    before, after = (read_config("moge", recipe_words(recipe) + it) for it in ([], advice))
+    assert after.model.num_tokens_range[1] <= before.model.num_tokens_range[1] / 2
