@@ -8,7 +8,7 @@ from typing import Any
 from common import config
 from common.command_line import check_steps, inside, is_overridden, path_of, put, put_default
 from common.command_line import Fault, Idle, check_numbers, misspelt, misspelt_switches
-from common.command_line import refuse_mixture
+from common.command_line import is_in_recipe, refuse_mixture
 from common.config import Config, Given
 from common.options.usual import Usual
 from common.zoo.ancestry import ancestor_of
@@ -127,7 +127,10 @@ def idle_options(cfg: Config) -> Iterator[Idle]:
     if not cfg.model.use_global_points:
         yield "loss.global_points", "model.use_global_points is off"
     if not cfg.model.train_conf:
-        yield "loss.confidence conf_* sky.normalize", "model.train_conf is off"
+        keys = "loss.confidence conf_target conf_init sky.normalize"
+        freeze = cfg.last_given("conf_freeze")
+        keys += " conf_freeze" if freeze and not is_in_recipe(cfg, freeze) else ""
+        yield keys, "model.train_conf is off"
     elif "confidence" in (cfg.preserve or ()):
         yield "loss.confidence conf_target", "the confidence is distilled: see `preserve`"
     if cfg.model.train_conf and cfg.conf_freeze:

@@ -32,7 +32,7 @@ def check_sections(cfg: Config) -> None:
 
 def idle_losses(cfg: Config, labels: Collection[str]) -> Iterator[Idle]:
     """labels: the label types of the training data."""
-    if unused := sorted(cfg.loss.keys() - set(labels)):
+    if unused := sorted(cfg.loss.keys() - {*labels, "invalid"}):  # official configs have that row
         used = " or ".join(sorted(labels))
         yield " ".join(f"loss.{it}" for it in unused), f"every data set has the label_type {used}"
     for label in sorted(labels):

@@ -262,6 +262,14 @@ def _without_preserved(table: dict[str, Any], cfg: Config) -> dict[str, dict[str
     return table
 
 
+def idle_terms(cfg: Config) -> Iterator[tuple[str, str]]:
+    """Yields rules for `warn_of_idle`: the loss terms of the outputs in `cfg.preserve`."""
+    for label, row in _without_preserved(cfg.loss, cfg).items():
+        for name, term in row.items():
+            if term is not cfg.loss[label][name]:
+                yield f"loss.{label}.{name}", "its output is in `preserve`: set preserve=[]"
+
+
 def preserved_heads(cfg: Config, protected: Sequence[str] = ()) -> list[str]:
     """Returns patterns for `UnusedHeads`: the heads that are allowed to get no gradient."""
     return [f"{_HEAD_OF[name]}.*" for name in (*(cfg.preserve or ()), *protected)]
