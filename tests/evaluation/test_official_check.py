@@ -234,8 +234,9 @@ def test_the_large_models(check, with_encoder):
     verdicts, output = check("--large", "--reference", "small", code=1)
     assert not errors_in(output)
     assert verdicts.pop("moge v1") == "FAILED"  # a tie
-    del verdicts["pi3 x"]  # neither random weights nor `small` are better than a constant
-    assert list(verdicts.values()) == 7 * ["passed"]
+    assert verdicts.pop("pi3 x") == "FAILED"  # random weights
+    assert verdicts.pop("mvdiff official") == "FAILED"  # on the chair, flat normals beat `base`
+    assert list(verdicts.values()) == 6 * ["passed"]
 
 
 @pytest.mark.slow
