@@ -1,32 +1,141 @@
-"""A typed option changes the trained weights, or the run says that it has no effect."""
+"""An option that the user sets, typed or in a file, acts, gets a warning or is refused. Every
+trainable parameter gets a gradient, or the run warns. See option_trials.py for the method.
+"""
 
-import hashlib
-import importlib
 import json
 import re
-import shutil
 from fnmatch import fnmatchcase
 
 import pytest
-from runs import checkpoint, generated, script
+from option_trials import BASELINES, TRIALS, Bench
+from runs import section
 from systems import NAMES
 
 from common.resume.record import training_options
 
-COMMON = "init=small val=null steps=2 workers=0 data.check=false data.replay=0"
+pytestmark = pytest.mark.expensive
+
+
+@pytest.fixture(scope="module")
+def bench(tmp_path_factory) -> Bench:
+    return Bench(tmp_path_factory)
+
+
+@pytest.fixture
+def words_of(fetch):
+    """Returns a baseline's command, once the encoder that its weights need is downloaded."""
+
+    def words(name: str) -> list[str]:
+        if name.startswith(("moge", "pi3")) and "init=base" in BASELINES[name]:
+            fetch("facebook/dinov2-small")
+        return BASELINES[name]
+
+    return words
+
+
+def case(*values: str, in_ci: bool):
+    return pytest.param(*values, marks=[] if in_ci else [pytest.mark.slow])
+
+
+# ------------------------------------------------------------------------------ the listed trials
+
+# Trials that may have a wrong verdict, by that verdict and the reason
+EXCEPTIONS = {
+    ("SILENT", "the generated data has nothing that it acts on"): [
+        "lbm-tiny data.late_points=true",
+        "moge-small loss.sfm.mask_l2.weight=0",
+    ],
+    ("SILENT", "with 32 channels, both norms have one group; it acts in moge-small"): [
+        "moge-tiny model.res_block_norm=layer_norm",
+    ],
+    ("SILENT", "it is idle by its definition in default.yaml"): [
+        "mvdiff-stage1 loss.snr_rule=paper",
+        "mvdiff-stage1 noise.timestep_sharing=object",
+    ],
+    ("UNUSED", "heads without layers are no useful network"): ["pi3-x model.head_depth=0"],
+}
+EXPECTED = {trial: verdict for (verdict, _), trials in EXCEPTIONS.items() for trial in trials}
+LISTED = [case(name, it.lstrip("!"), in_ci=it[0] == "!") for name in TRIALS for it in TRIALS[name]]
+
+
+@pytest.mark.parametrize(("name", "trial"), LISTED)
+def test_a_trial_acts_warns_or_is_refused(name, trial, bench, words_of):
+    found = bench.verdicts(words_of(name), trial)
+    right = EXPECTED.get(f"{name} {trial}", "acts warned refused").split()
+    assert all(verdict in right for verdict, _ in found.values()), found
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", TRIALS)
+def test_a_baseline_repeats_itself(name, bench, words_of):
+    """Otherwise every option would seem to act."""
+    words = words_of(name)
+    assert bench.train(words).digests == bench.baseline(words).digests
+
+
+@pytest.mark.parametrize("kind", ["loss", "augmentation", "network"])
+@pytest.mark.parametrize("name", NAMES)
+def test_the_manuals_ablations_act(name, kind, bench):
+    row = rf"\| {name} \|(?P<loss>.*)\|(?P<augmentation>.*)\|(?P<network>.*)\|"
+    trials = re.findall(r"`(.*?)`", re.search(row, section("changing", "Ablations"))[kind])
+    words = BASELINES.get(f"{name}-manual-{kind}", BASELINES[f"{name}-manual"])
+    assert trials
+    for trial in trials:
+        found = bench.verdicts(words, trial)
+        assert {verdict for verdict, _ in found.values()} == {"acts"}, found
+
+
+# ------------------------------------------------------------------------------ gradients
+
+# The listed trials check more: each network option, optional head and loss weight of 0
+FREEZING = {
+    "lbm": "freeze_encoder=true freeze_encoder=false trained_stages=1",
+    "stereo": "freeze_encoder=true",
+    "moge": "freeze_encoder=true freeze_encoder=false",
+    "pi3": "freeze_encoder=true freeze_encoder=false model.train_conf=true",
+    "mvdiff": "trainable_modules=[joint_mid]",
+}
+NETWORKS = [case(name, "", in_ci=name.endswith("tiny")) for name in TRIALS]
+NETWORKS += [case("stereo-base", "", in_ci=False), case("stereo-base", "lora=2", in_ci=False)]
+NETWORKS += [case("mvdiff-base", "lora=2", in_ci=False)]
+NETWORKS += [
+    case(f"{name}-{size}", option, in_ci=False)
+    for name in NAMES
+    for size in ("small", "base")
+    for option in FREEZING[name].split()
+]
+NETWORKS += [
+    case("pi3-x", "model.enc_registers=false", in_ci=True),
+    case("pi3-x", "model.enc_registers=false freeze_encoder=true", in_ci=True),
+]
+
+
+@pytest.mark.parametrize(("name", "options"), NETWORKS)
+def test_every_trainable_parameter_gets_a_gradient(name, options, bench, words_of):
+    assert not bench.baseline(words_of(name) + options.split(), 1 if options else 2).unused
+
+
+PLAIN = [*NAMES, "lbm-small", "lbm-base", "stereo-small", "stereo-base", "moge-small", "pi3-small"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("start", PLAIN)  # plain.py refuses the other included files
+def test_every_trainable_parameter_of_plain_gets_a_gradient(start, bench):
+    name, _, size = start.partition("-")
+    words = f"{name}.plain --tiny --accumulation 1 --batch_size {4 if name == 'pi3' else 1}".split()
+    words += ["--init", f"{name}/{size}.safetensors"] if size else []
+    assert not bench.baseline(words, 1).unused
+
+
+# ------------------------------------------------------------------------------ all of own.yaml
+
+COMMON = "init=small data=DATA data.replay=0"
 SHORT = {
     "lbm": "batch_size=1 data.frames=2 data.points=16 model.input_size=[64,64]",
     "stereo": "batch_size=1 train_iters=2 data.image_sizes=[[64,64]]",
     "moge": "batch_size=1 data.image_sizes=[[56,42]]",
     "pi3": "batch_size=3 data.resolution=[42,28] data.image_num_range=[2,2]",
     "mvdiff": "batch_size=1 val.objects=0 data.resolution=32 noise.drop_rate=0.3",
-}
-SCENES = {
-    "lbm": "--scenes 2 --val_scenes 0 --frames 6 --size 96x96",
-    "stereo": "--scenes 2 --val_scenes 0",
-    "moge": "--scenes 2 --val_scenes 0 --size 84x112",
-    "pi3": "--scenes 2 --val_scenes 0 --frames 3 --size 48x64 --fov 60 70",
-    "mvdiff": "--scenes 2 --size 32x32",
 }
 # Options that are not tried, by the reason
 NOT_TRIED = {
@@ -42,7 +151,9 @@ NOT_TRIED = {
     " *.exclude lr_scheduler.type loss.invalid data.pred_type",
     "they only matter for crops with too few labels": "data.min_points data.min_valid",
     "they need other shapes or late points, as in test_whole_frame.py": "data.whole_frame"
-    " data.match_aspect data.late_points",
+    " data.match_aspect data.late_points data.stretch_above",
+    "they need views without depth or overlap, or a sensor's depth": "data.overlap"
+    " data.still_cameras data.empty_views data.rough_normals",
     "with `steps`, it only sets how often pi3 validates and saves": "iters_per_epoch",
     "the test turns it on and off itself": "lora",
 }
@@ -69,6 +180,7 @@ VALUES = {
 }  # fmt: skip
 # Options that need more than the smallest run to show
 WITH = {"scale_lr": ["batch_size=2"], "data.clip_resize": ["data.resolution=64"]}
+WITH["loss.sfm.mask_l2.weight"] = ["preserve=[]"]  # without sky in view, the mask is distilled
 REFUSED = {"stereo data.area_range", "pi3 preserve"}
 REFUSED_WITH_LORA = {"moge freeze_encoder", "mvdiff trainable_modules"}
 
@@ -87,48 +199,24 @@ def another(name: str, key: str, value, lora: int | None):
 @pytest.mark.slow
 @pytest.mark.parametrize("lora", [None, 2])
 @pytest.mark.parametrize("name", NAMES)
-def test_every_option_acts_or_is_reported(name, lora, tmp_path, tmp_path_factory):
-    data = generated(tmp_path_factory, name, *SCENES[name].split())
-    words = f"--config {name}/configs/own.yaml {COMMON} {SHORT[name]} lora={lora or 'null'}".split()
-    (tmp_path / "short.yaml").write_text("accumulation: 1")  # typed, it excludes total_batch_size
-    words += [f"config={tmp_path}/short.yaml"]
-    words += [f"data={data}", f"workspace={tmp_path / 'run'}", "max_steps=2"]
-
-    def train(*more: str) -> tuple[str, str]:
-        output = script(f"{name}/train.py", *words, *more)
-        digest = hashlib.sha256()
-        for part in ("", "ema") if any(tmp_path.glob("run/*/*_ema.pt")) else ("",):
-            for value in checkpoint(tmp_path / "run", 2, part)["model"].values():
-                digest.update(value.numpy().tobytes())
-        shutil.rmtree(tmp_path / "run")
-        return digest.hexdigest(), output
-
-    usual, _ = train()
-    assert train()[0] == usual
-    cfg = importlib.import_module(f"{name}.train").parse(words)
-    options = training_options(cfg, " ".join(NOT_TRIED.values()).split())
+def test_every_option_acts_or_is_reported(name, lora, bench, tmp_path):
+    """Takes its trials from the config, so that it also tries an option that is added later."""
+    # Typed, these would exclude total_batch_size, and override a file's epochs
+    (tmp_path / "short.yaml").write_text("accumulation: 1\nsteps: 3")
+    words = [f"{name}.train", f"config={name}/configs/own.yaml", f"config={tmp_path}/short.yaml"]
+    words += f"{COMMON} {SHORT[name]} lora={lora or 'null'}".split()
+    assert bench.train(words).digests == bench.baseline(words).digests
+    skipped = " ".join(NOT_TRIED.values()).split()
+    skipped += ["data", "noise"] if lora else []  # LoRA does not change the batches
+    options = training_options(bench.parse(words), skipped)
     if name != "mvdiff":
         options = {"encoder_lr": 1e-5, "freeze_encoder": False, "weight_decay": 0} | options
-    found = {"act": [], "are reported": [], "are refused": [], "are wrong": []}
+    refused = REFUSED | (REFUSED_WITH_LORA if lora else set())
+    wrong = []
     for key, value in options.items():
-        word = f"{key}={json.dumps(another(name, key, value, lora))}"
-        word = word if "[" in word else word.replace('"', "")
-        if f"{name} {key}" in REFUSED | (REFUSED_WITH_LORA if lora else set()):
-            assert key in script(f"{name}/train.py", *words, word, code=2).splitlines()[-1]
-            found["are refused"].append(key)
-            continue
-        try:
-            weights, output = train(*WITH.get(key, []), word)
-        except AssertionError as error:  # report all of them at once
-            found["are wrong"].append(f"{word}: {str(error).splitlines()[-1]}")
-            shutil.rmtree(tmp_path / "run", ignore_errors=True)
-            continue
-        shown = "--lr" if key == "optimizer.params.0.lr" else re.escape(key)
-        is_reported = bool(re.search(rf"WARNING: .*{shown}.* no effect because", output))
-        before = train(*WITH[key])[0] if key in WITH else usual
-        if is_reported == (weights == before):
-            found["are reported" if is_reported else "act"].append(key)
-        else:
-            found["are wrong"].append(word)
-    print(name, f"lora={lora}:", ", ".join(f"{len(keys)} {it}" for it, keys in found.items()))
-    assert not found["are wrong"], "\n".join(found["are wrong"])
+        trial = f"{key}={json.dumps(another(name, key, value, lora))}"
+        trial = trial if "[" in trial else trial.replace('"', "")
+        right = ["refused"] if f"{name} {key}" in refused else ["acts", "warned"]
+        found = bench.verdicts(words + WITH.get(key, []), trial)
+        wrong += [f"{trial} {way}: {it}" for way, it in found.items() if it[0] not in right]
+    assert not wrong, "\n".join(wrong)
