@@ -9,6 +9,7 @@ import huggingface_hub
 import numpy as np
 import pytest
 import torch
+import yaml
 from runs import ROOT
 from test_plain import PLAIN, SYSTEMS, has_weights, load, losses, narrow, refusal, train
 
@@ -234,12 +235,103 @@ def test_a_local_folder_wins_over_a_short_name(data, tmp_path, monkeypatch):
         )
 
 
+@pytest.mark.parametrize("name", ["base", "small"])
 @pytest.mark.parametrize("system", SYSTEMS)
-def test_the_documented_command_gives_steps_and_rate(system, monkeypatch):
-    command = re.search(r"^(python .*?) +fine-tune$", PLAIN[system].__doc__, re.M)[1]
-    monkeypatch.setattr("sys.argv", shlex.split(command)[1:])
-    args = PLAIN[system].parse_args()
-    assert args.init and args.steps and args.lr and command in PAGE.splitlines()
+def test_an_included_model_is_referred_to_train_py(system, name, data, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    line = refusal(system, data, "out", "--tiny", "--init", name)
+    assert re.search(rf"train\.py .*own\.yaml .*--init {name}", line)
+    (tmp_path / name).mkdir()  # a local folder wins
+    assert "not found" in refusal(system, data, "out", "--tiny", "--init", name)
+
+
+def documented_fine_tunings(system, text):
+    """The parsed options of each command in `text` that fine-tunes with plain.py."""
+    commands = re.findall(
+        rf"^python ({system}/plain\.py .*--init .*)", text.replace("\\\n", ""), re.M
+    )
+    found = []
+    for command in commands:
+        with mock.patch("sys.argv", shlex.split(command.removesuffix("fine-tune"))):
+            found.append(PLAIN[system].parse_args())
+    assert found
+    return found
+
+
+@pytest.mark.parametrize("system", SYSTEMS)
+def test_the_documented_command_gives_steps_and_rate(system):
+    (args,) = documented_fine_tunings(system, PLAIN[system].__doc__)
+    assert args.init and args.steps and args.lr and args in documented_fine_tunings(system, PAGE)
+
+
+@pytest.mark.parametrize("system", SYSTEMS)
+def test_the_documented_commands_have_the_batch_of_own_yaml(system):
+    plain = PLAIN[system]
+    own = {}
+    for name in ("default.yaml", "own.yaml"):
+        own |= yaml.safe_load((ROOT / system / "configs" / name).read_text(encoding="utf-8"))
+    for args in documented_fine_tunings(system, plain.__doc__ + PAGE):
+        for key in ("batch_size", "accumulation"):
+            assert (getattr(args, key) or (plain.PUBLISHED | plain.FINE_TUNE)[key]) == own[key], key
+
+
+def share_of_rate(system, recipe, step):
+    """The encoder's learning rate in a 1-based step, as a share of its peak."""
+    optimizer = mock.Mock(param_groups=[{"lr_scale": 1, "name": "encoder"}])
+    PLAIN[system].set_lr(optimizer, step - 1, recipe)
+    return optimizer.param_groups[0]["lr"] / recipe["lr"]
+
+
+@pytest.mark.expensive
+@pytest.mark.parametrize(
+    ("system", "steps", "first_at_peak"),
+    [
+        ("moge", 1200, 1),
+        ("moge", 10_000, 1),
+        ("moge", 10_001, 2001),
+        ("stereo", 300, 20),
+        ("stereo", 2000, 100),
+        ("stereo", 200_000, 1000),
+    ],
+)
+def test_only_a_long_fine_tuning_warms_up_slowly(system, steps, first_at_peak, trained):
+    plain = PLAIN[system]
+    _, recipe = plain.initial_model(
+        plain.PUBLISHED | {"init": str(trained(system)), "steps": steps}
+    )
+    shares = [share_of_rate(system, recipe, step) for step in range(1, first_at_peak + 1)]
+    assert shares[-1] == 1 and all(share < 1 for share in shares[:-1])
+
+
+@pytest.mark.expensive
+@pytest.mark.parametrize(
+    ("system", "former"), [("moge", {"encoder_wait": 1000}), ("stereo", {"warmup_steps": 1000})]
+)
+def test_a_resumed_fine_tuning_keeps_its_schedule(system, former, data, trained, tmp_path):
+    """Both with the long warm-up that 0.17 stored, and with a short one if the run is extended."""
+    plain = PLAIN[system]
+    words = data, tmp_path, "--init", trained(system), "--accumulation", 1, "--steps"
+    train(system, *words, 1)
+    saved = load(tmp_path)
+    with mock.patch("sys.argv", ["plain.py", *map(str, words), "100000"]):
+        assert share_of_rate(system, plain.choose_recipe(plain.parse_args(), saved), 20) == 1
+
+    saved["recipe"] |= former
+    torch.save(saved, tmp_path / "model.pt")
+    run = train(system, *words, 2)
+    assert former.items() <= load(tmp_path)["recipe"].items() and "note:" not in run.output
+    assert min(group["lr"] for group in run.optimizer.param_groups) <= 0.002 * saved["recipe"]["lr"]
+
+
+@pytest.mark.parametrize("dtype", [np.float32, np.uint16])
+@pytest.mark.parametrize("size", [(30, 50), (120, 200)])
+def test_the_class_of_the_manual_takes_zero_depth_as_unknown(size, dtype, tmp_path):
+    stored = np.full((60, 100), 2, dtype)
+    stored[:, :50] = 0
+    np.savez(tmp_path / "a.npz", image=np.zeros((60, 100, 3), np.uint8), depth=stored, focal=80)
+    hole, wall = np.hsplit(OWN["moge"](tmp_path).load(0, None, size)["depth"], 2)
+    assert np.isnan(hole).all()
+    np.testing.assert_allclose(wall, 2, rtol=1e-6)
 
 
 def test_the_class_of_the_manual_refuses_an_empty_folder(tmp_path):
