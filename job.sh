@@ -15,8 +15,9 @@
 #   sbatch --array=0-2 job.sh lbm/train.py seed=%a workspace=workspace/seed_%a
 #
 # Add --mem unless your cluster's default is enough. For each GPU of a node, request twice the size of
-# the float32 weights, plus PyTorch and the data workers. The weights alone take 24 GB for stereo and
-# 61 GB for Pi3 on eight GPUs, by calculation, and only after a resume: see docs/planning.md.
+# the float32 weights, plus PyTorch and the data workers. On eight GPUs, the two copies take 24 GB for
+# stereo and 61 GB for Pi3, by calculation. This peak comes after a resume, and at the end of a
+# fine-tuning, which may take half as much again: see docs/planning.md.
 #
 # For another scheduler: torchrun reports a SIGTERM to itself as a failure, with a traceback,
 # although all ranks have saved and exited with 0. If the exit code matters, signal the ranks.

@@ -137,7 +137,7 @@ def idle_options(cfg: Config) -> Iterator[Idle]:
         others = " ".join(f"loss.{name}" for name in cfg.defaults.loss if name != "confidence")
         yield f"{others} freeze_encoder", "only the confidence head trains: set conf_freeze=false"
     if not cfg.checkpointing:
-        yield "*num_dec_blk_* model.checkpoint_heads", "checkpointing is off"
+        yield "*num_dec_blk_*", "checkpointing is off"
     if not cfg.model.enc_registers:
         yield "model.enc_num_registers", "model.enc_registers is off"
     yield from misspelt(cfg, "model.enc_ffn", ("mlp", "swiglufused"), "swiglufused")

@@ -267,7 +267,7 @@ def idle_terms(cfg: Config) -> Iterator[tuple[str, str]]:
     for label, row in _without_preserved(cfg.loss, cfg).items():
         for name, term in row.items():
             if term is not cfg.loss[label][name]:
-                yield f"loss.{label}.{name}", "its output is in `preserve`: set preserve=[]"
+                yield f"loss.{label}.{name}", "its output is in `preserve`: remove it there"
 
 
 def preserved_heads(cfg: Config, protected: Sequence[str] = ()) -> list[str]:
