@@ -170,7 +170,8 @@ class Bench:
                 result.error = "refused", str(error)
             except Exception:
                 result.error = "CRASH", traceback.format_exc(-2)
-        result.warnings = {it for it in output.getvalue().splitlines() if "WARNING" in it}
+        lines = output.getvalue().splitlines()
+        result.warnings = {it for it in lines if "WARNING" in it or "is ignored because" in it}
         result.warnings |= {str(it.message) for it in caught if it.category is UserWarning}
         return result
 

@@ -44,6 +44,7 @@ EXCEPTIONS = {
     ("SILENT", "the generated data has nothing that it acts on"): [
         "lbm-tiny data.late_points=true",
         "moge-small loss.sfm.mask_l2.weight=0",
+        "moge-default-losses loss.sfm.mask.weight=0",
     ],
     ("SILENT", "with 32 channels, both norms have one group; it acts in moge-small"): [
         "moge-tiny model.res_block_norm=layer_norm",
