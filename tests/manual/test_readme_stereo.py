@@ -20,7 +20,7 @@ SMALL = """--model.vit_size null --model.max_disp 32 --model.hidden_dims [16,16,
     --model.cnn_depths [1,1,1,1] --data.image_sizes [[64,64]] --accumulation 1 --train_iters 1
     --max_steps 1 --workers 0 --batch_size 1 --vis_every 0 --val.iters 1 --val.drawn 1
     --data.replay 0 --total_batch_size null"""
-PAPER = ("sceneflow", "sintel", "crestereo", "fallingthings", "instereo2k", "vkitti2")
+PAPER = ("sceneflow", "sintel", "crestereo", "fallingthings", "instereo2k/train", "vkitti2")
 
 
 @pytest.fixture
@@ -45,7 +45,7 @@ def place(tmp_path, tmp_path_factory):
         zip_up(tmp_path / part, tmp_path / f"MiddEval3-{part}.zip")
     layouts = forms(*views, truth.clip(8))
     for name in PAPER:
-        for path, content in layouts[name][1].items():
+        for path, content in layouts[name.removesuffix("/train")][1].items():
             put(tmp_path / "data" / name / path, content)
     (tmp_path / "my_data.yaml").write_text(README.read_text().split("```yaml\n")[1].split("```")[0])
     (tmp_path / "K.txt").write_text("100 0 63.5 0 100 47.5 0 0 1\n0.1\n")
