@@ -194,9 +194,12 @@ def count(
 
 
 def take_largest_size(system: str, cfg: Config) -> float:
-    """The mean size of a step as a share of the largest, which recipes.py takes."""
+    """Set moge's ranges to their upper ends. Returns the mean step's share of the largest step."""
     if system == "moge":
         low, high = cfg.model.num_tokens_range
+        cfg.model.num_tokens_range = [high, high]
+        if cfg.data.area_range:
+            cfg.data.area_range = [cfg.data.area_range[1]] * 2
         return (low + high) / (2 * high)
     if system == "stereo":
         areas = [width * height for width, height in cfg.data.image_sizes or []]

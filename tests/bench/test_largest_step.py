@@ -57,6 +57,13 @@ def test_hours_are_those_of_the_mean_step(system, options, share):
     assert plan.take_largest_size(system, cfg) == pytest.approx(share)
 
 
+def test_take_largest_size_sets_the_ranges_of_moge():
+    cfg = read_config("moge", tiny("moge", f"{AREAS} model.num_tokens_range=[30,90]"))
+    plan.take_largest_size("moge", cfg)
+    assert cfg.model.num_tokens_range == [90, 90]
+    assert cfg.data.area_range == [16384, 16384]
+
+
 @pytest.mark.parametrize("recipe", ["moge-v1", "moge-v2"])
 def test_the_advice_for_moge_lowers_the_tokens(recipe):
     """Smaller images save little, as the network resizes them to its number of tokens."""
