@@ -524,7 +524,10 @@ def test_stereo_scale_stretch_crop_eraser_and_shift(watch):
         assert np.abs(np.log2(scale) - shared - each).max() < 1e-9
 
     corners = (crop_matrices(records)[:, :, 2] + 0.5) * scales - 0.5
-    places = corners / (np.round(scales * (1920, 1080)) - (736, 320))
+    room = np.round(scales * (1920, 1080)) - (736, 320)
+    ends = [[draw.bounds[1] for draw in record.draws["draw_crop"]] for record in records]
+    assert ends == (room + 1).tolist()
+    places = corners / room
     assert_uniform(places[:, 0], 0, 1)
     assert_uniform(places[:, 1], 0, 1)
 
@@ -897,7 +900,8 @@ def pi3_samples(watch, file="default.yaml", only: str | None = None):
 
     intrinsics = np.float32([[20, 0, 14], [0, 20, 14], [0, 0, 1]])
     depth = np.ones((28, 28), np.float32)
-    frame = rgbd.Frame(np.zeros((28, 28, 3), np.uint8), depth, intrinsics, np.eye(4), depth > 0)
+    image = np.zeros((28, 28, 3), np.uint8)
+    frame = rgbd.Frame(image, depth, intrinsics, np.eye(4), foreground=np.tri(28, dtype=bool))
     watch.replace(rgbd.Reader, "__init__", open_blank)
     watch.replace(sampling.Reader, "numbers", lambda reader, item: range(FRAMES))
     watch.replace(sampling.Reader, "read", lambda reader, item, number: frame)
@@ -973,12 +977,15 @@ def test_pi3_sets_are_drawn_by_weight(watch, file):
 @pytest.mark.parametrize(("name", "share"), [("tartanair", 0), ("scannet", 0), ("co3d", 0.5)])
 def test_pi3_background_is_masked(watch, name, share):
     samples = pi3_samples(watch, only=name)
-    without_views(watch, samples)
+    watch.on(samples, "view")
+    watch.on(pi3_dataset, "crop_image", unchanged)
+    watch.on(pi3_dataset, "photometric", unchanged)
     records = pi3_records(watch, samples, 256, views=2)
 
     masked = records.arguments("view", 4)
     assert_share(masked, share)
     assert masked[::2] == masked[1::2]
+    assert [not depth.all() for depth in records.entries("depth")] == masked[::2]
 
 
 @pytest.mark.parametrize(
