@@ -275,7 +275,6 @@ def test_an_official_wonder3d_file_is_read(tmp_path):
       zero_init_camera_projection: false
     num_views: 4
     camera_embedding_type: e_de_da_sincos
-    pred_type: joint
     drop_type: drop_as_a_whole
     last_global_step: 0
     trainable_modules: [joint_mid]
@@ -287,7 +286,8 @@ def test_an_official_wonder3d_file_is_read(tmp_path):
     assert (cfg.model.num_views, cfg.model.cd_attention_mid, cfg.val.objects) == (4, True, 16)
     assert (cfg.steps, cfg.batch_size, cfg.accumulation, cfg.amp) == (30000, 32, 2, "fp16")
     assert (cfg.val.eta, cfg.val.first, cfg.trainable_modules) == (0.5, True, ["joint_mid"])
-    assert (cfg.workspace, cfg.keep_last, cfg.data.pred_type) == ("outputs/mix", 20, "joint")
+    assert (cfg.workspace, cfg.keep_last) == ("outputs/mix", 20)
+    assert not cfg.last_given("data.pred_type")  # so a run infers it: see test_other_trainers.py
 
 
 def test_the_config_of_a_run_of_version_8b84466_is_read(tmp_path):

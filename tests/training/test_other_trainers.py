@@ -1,0 +1,400 @@
+"""Schedules, configs, weights and runs that come from other trainers."""
+
+import json
+import shutil
+from argparse import Namespace
+from importlib import import_module
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import runs
+import torch
+import trivial
+import yaml
+from option_trials import SKIPPED
+from repetitions import one_of, repetition
+from runs import ROOT, script
+from systems import SYSTEMS, tiny_data
+from test_run_sequences import home  # noqa: F401
+
+import lbm.weights
+import stereo.weights
+from common import config
+from common.files.disk import tell_once
+from common.runtime import watch
+from common.state import TrainState
+from common.validation import Validation
+from lbm.model import LBM
+
+expensive = pytest.mark.expensive
+
+
+class Started(Exception):
+    """Ends a run before its first step."""
+
+
+def warnings_in(output: str, *names: str) -> list[str]:
+    """The warnings that mention one of `names`."""
+    lines = [line for line in output.splitlines() if line.startswith("WARNING")]
+    return [line for line in lines if any(name in line for name in names)]
+
+
+@pytest.fixture
+def command(tmp_path, tmp_path_factory, monkeypatch):
+    """Returns the words of a tiny run. file: the content of a config file after tiny.yaml."""
+    monkeypatch.chdir(ROOT)
+    for target, value in SKIPPED.items():
+        monkeypatch.setattr(target, lambda *_, value=value: value)
+
+    def words(name: str, options: dict, file: dict | None = None) -> list[str]:
+        data = tiny_data(tmp_path_factory, name)
+        found = SYSTEMS[name].words(data, tmp_path / "run", {"workers": 0}, options)
+        if file:
+            (tmp_path / "theirs.yaml").write_text(yaml.safe_dump(file))
+            found[3:3] = ["--config", str(tmp_path / "theirs.yaml")]
+        return [word for word in found if not word.endswith("=None")]
+
+    yield words
+    watch.stop()
+
+
+@pytest.fixture
+def start(monkeypatch, capsys):
+    """Runs a command up to its first step. Returns its output, `cfg` and `state`."""
+
+    def run(words: list[str]) -> SimpleNamespace:
+        found = SimpleNamespace()
+
+        def stop(*arguments, **_):
+            found.cfg = next(it for it in arguments if isinstance(it, config.Config))
+            found.state = next(it for it in arguments if isinstance(it, TrainState))
+            raise Started
+
+        train = import_module(f"{Path(words[0]).parent}.train")
+        monkeypatch.setattr(train, "train_step", stop)
+        capsys.readouterr()
+        with pytest.raises(Started):
+            runs.call(train.main, *words[1:])
+        found.output = capsys.readouterr().out
+        return found
+
+    return run
+
+
+# ------------------------------------------------------------------------------ schedules
+
+BOTH = ("stereo", "moge")
+PEAK = 3e-4
+ONE_CYCLE = {"type": "OneCycleLR", "params": {"max_lr": PEAK, "total_steps": 50}}
+COSINE = {"type": "CosineAnnealingLR", "params": {"T_max": 50}}
+
+
+def after_a_warm_up(schedule: dict) -> dict:
+    parts = [{"type": "LinearLR", "params": {"total_iters": 2}}, schedule]
+    return {"type": "SequentialLR", "params": {"schedulers": parts, "milestones": [2]}}
+
+
+@expensive
+@pytest.mark.parametrize("name", BOTH)
+def test_rates_that_one_cycle_replaces_are_named(name, command, start):
+    schedule = ONE_CYCLE | {"params": ONE_CYCLE["params"] | {"cycle_momentum": True}}
+    found = start(command(name, {"lr": 7e-5, "encoder_lr": 2e-6}, {"lr_scheduler": schedule}))
+    [rates] = warnings_in(found.output, "max_lr")
+    assert "optimizer.params.0.lr" in rates and "encoder_lr" in rates
+    assert len(warnings_in(found.output, "cycle_momentum")) == 1
+
+
+@expensive
+@pytest.mark.parametrize("name", BOTH)
+@pytest.mark.parametrize(
+    ("rate", "schedule"),
+    [
+        pytest.param(PEAK, ONE_CYCLE, id="the peak"),
+        pytest.param(7e-5, after_a_warm_up(ONE_CYCLE), id="used earlier", marks=repetition),
+    ],
+)
+def test_rates_that_take_effect_get_no_warning(name, rate, schedule, command, start):
+    found = start(command(name, {"lr": rate, "encoder_lr": rate}, {"lr_scheduler": schedule}))
+    assert warnings_in(found.output, "OneCycleLR", "encoder_lr", "cycle_momentum") == []
+
+
+@expensive
+@pytest.mark.parametrize("name", BOTH)
+@pytest.mark.parametrize(
+    "schedule",
+    [
+        pytest.param(ONE_CYCLE, id="one cycle"),
+        pytest.param(COSINE, id="cosine", marks=repetition),
+        pytest.param(after_a_warm_up(COSINE), id="later", marks=repetition),
+    ],
+)
+def test_a_rate_of_0_is_refused_before_any_work(name, schedule, command, monkeypatch):
+    monkeypatch.setattr(Validation, "start", lambda *_: pytest.fail("the validation began"))
+    words = command(name, SYSTEMS[name].validate | {"encoder_lr": 0}, {"lr_scheduler": schedule})
+    output = script(*words, code=2)
+    [error] = [line for line in output.splitlines() if line.startswith("error")]
+    assert "lr_scheduler" in error and "--freeze_encoder" in error
+    assert "Traceback" not in output
+
+
+@expensive
+@pytest.mark.parametrize("name", BOTH)
+def test_a_frozen_encoder_may_have_a_rate_of_0(name, command, tmp_path):
+    options = {"encoder_lr": 0, "freeze_encoder": "true", "max_steps": 1}
+    script(*command(name, options, {"lr_scheduler": ONE_CYCLE}))
+    assert runs.metrics(tmp_path / "run")[1]["train/lr"] == pytest.approx(PEAK / 25)
+
+
+# ------------------------------------------------------------------------------ runs
+
+
+def train_trivially(folder: Path, **options) -> trivial.Outcome:
+    usual = {"data.root": "train.json", "workspace": "run", "epochs": 2, "max_steps": 2}
+    outcome = trivial.train(folder, usual | options)
+    assert not outcome.refusal
+    return outcome
+
+
+@pytest.mark.parametrize("state", ["checkpoint", "checkpoint-500", "ckpts/checkpoint_7"])
+def test_a_run_of_another_trainer_is_named_once_and_kept(state, home):  # noqa: F811
+    file = home / "run" / state / "optimizer.bin"
+    file.parent.mkdir(parents=True)
+    file.write_bytes(b"moments")
+    first = train_trivially(home)
+    assert first.first_step == 0 and len(warnings_in(first.output, "docs/training.md")) == 1
+    second = train_trivially(home, max_steps=3)
+    assert second.first_step == 2 and warnings_in(second.output, "docs/training.md") == []
+    assert file.read_bytes() == b"moments"
+
+
+def test_weights_in_a_workspace_are_no_run_of_another_trainer(home):  # noqa: F811
+    (home / "run/ckpts/best").mkdir(parents=True)
+    (home / "run/ckpts/best/pytorch_model.bin").touch()
+    assert warnings_in(train_trivially(home).output, "docs/training.md") == []
+
+
+def test_a_run_that_continues_from_a_file_names_init(home):  # noqa: F811
+    train_trivially(home)
+    options = {"checkpoint": "run/checkpoint/00000002.pt", "workspace": "second", "max_steps": 4}
+    second = train_trivially(home, **options)
+    assert second.first_step == 2 and "`init`" in second.output.splitlines()[0]
+    assert "WARNING" not in second.output
+
+
+def test_a_run_that_rolls_back_does_not_name_init(home):  # noqa: F811
+    train_trivially(home, max_steps=4)
+    again = train_trivially(home, checkpoint=2, max_steps=4)
+    assert again.first_step == 2 and "`init`" not in again.output
+
+
+# ------------------------------------------------------------------------------ stereo
+
+
+@pytest.fixture
+def openstereo(tmp_path) -> Path:
+    """The weights of `small` in a checkpoint of OpenStereo, whose cfg.yaml lacks the range."""
+    tell_once.cache_clear()
+    weights, about = stereo.weights.read_network("small")
+    sizes = {key: value for key, value in about["config"].items() if key != "max_disp"}
+    (tmp_path / "cfg.yaml").write_text(json.dumps(sizes))
+    states = {f"{part}_state": {} for part in ("optimizer", "scheduler", "scaler")}
+    torch.save({"epoch": 4, "model_state": weights, **states}, tmp_path / "epoch_4.pth")
+    return tmp_path / "epoch_4.pth"
+
+
+def store_range(checkpoint: Path) -> None:
+    path = checkpoint.with_name("cfg.yaml")
+    path.write_text(json.dumps(json.loads(path.read_text()) | {"max_disp": 96}))
+
+
+def test_a_checkpoint_of_openstereo_loads_with_a_warning_of_its_range(openstereo, capsys):
+    loaded = stereo.weights.load_model(openstereo).state_dict()
+    [warning] = warnings_in(capsys.readouterr().out, "--max_disp")
+    assert str(openstereo) in warning
+    assert runs.difference(loaded, stereo.weights.load_model("small").state_dict()) == []
+
+
+def test_a_known_range_gets_no_warning(openstereo, capsys):
+    assert stereo.weights.load_model(openstereo, max_disp=128).max_disp == 128
+    store_range(openstereo)
+    assert stereo.weights.load_model(openstereo).max_disp == 96
+    assert warnings_in(capsys.readouterr().out, "max_disp") == []
+
+
+def test_a_file_in_the_published_format_has_the_published_range(openstereo, capsys):
+    torch.save({"model": torch.load(openstereo)["model_state"], "epoch": 4}, openstereo)
+    assert stereo.weights.load_model(openstereo).max_disp == 416
+    assert warnings_in(capsys.readouterr().out, "max_disp") == []
+
+
+@expensive
+@pytest.mark.parametrize("is_known", [False, True])
+def test_convert_warns_of_an_unknown_range(is_known, openstereo, tmp_path):
+    if is_known:
+        store_range(openstereo)
+    output = script("stereo/tools/convert.py", "-i", openstereo, "-o", tmp_path / "out/model.pth")
+    assert len(warnings_in(output, str(openstereo))) == (0 if is_known else 1)
+    assert config.read(tmp_path / "out/cfg.yaml").max_disp == (96 if is_known else 416)
+
+
+@expensive
+@pytest.mark.parametrize("words", [[], ["model.max_disp=96"]])
+def test_init_warns_of_an_unknown_range(words, openstereo, capsys):
+    cfg = import_module("stereo.train").parse([f"init={openstereo}", *words])
+    model = stereo.weights.build_model(cfg, SimpleNamespace(text=print, detail=print))
+    assert len(warnings_in(capsys.readouterr().out, "model.max_disp")) == (0 if words else 1)
+    assert model.max_disp == (96 if words else 416)
+
+
+@expensive
+def test_an_unused_aspect_ratio_of_a_data_set_gets_a_warning(command, start):
+    file = {"data": {"datasets": [{"name": "theirs", "aspect_ratio_range": [0.5, 2.0]}]}}
+    found = start(command("stereo", {}, file))
+    [warning] = warnings_in(found.output, "data.datasets.0.aspect_ratio_range")
+    assert "data.image_sizes" in warning
+
+
+@expensive
+@pytest.mark.parametrize("key", ["aspect_ratio_range", "aspect_ratios"])
+def test_other_unknown_keys_of_a_data_set_are_refused(key, command):
+    """Without fixed sizes, a range of aspect ratios would be expected to act."""
+    options = {f"data.datasets.0.{key}": "[0.5,2]"}
+    if key == "aspect_ratio_range":
+        options |= {"data.image_sizes": "null", "data.area_range": "[4096,4096]"}
+        options |= {"data.aspect_ratio_range": "[1,1]"}
+    assert key in script(*command("stereo", options), code=2).splitlines()[-1]
+
+
+# ------------------------------------------------------------------------------ lbm
+
+SHAPE = {"input_size": [32, 64], "embed_dim": 32, "num_layers": 2}
+CHANGED = {"memory_size": 5, "top_k_regions": 2}
+
+
+def loaded_lbm(content: dict, is_converted: bool, folder: Path) -> LBM:
+    path = folder / "checkpoint.pt"
+    torch.save(content, path)
+    if is_converted:
+        script("lbm/tools/convert.py", "-i", path, "-o", folder / "out/lbm.pt")
+        path = folder / "out/lbm.pt"
+    return lbm.weights.load_model(path)
+
+
+@pytest.mark.parametrize("is_converted", one_of([False, True], False))
+def test_the_options_in_an_official_lbm_file_build_its_network(is_converted, tmp_path):
+    weights = LBM(**SHAPE, **CHANGED).state_dict()
+    args = Namespace(**SHAPE, **CHANGED, lr=5e-4, movi_f_root="/data/kubric", amp=True)
+    content = {"model": {f"module.{key}": it for key, it in weights.items()}, "args": args}
+    model = loaded_lbm(content, is_converted, tmp_path)
+    assert (model.memory_size, model.transformer.layers[0].candidates) == (5, 2)
+    assert runs.difference(model.state_dict(), weights) == []
+
+
+@expensive
+@pytest.mark.parametrize("is_converted", one_of([False, True], False))
+def test_the_options_of_a_users_own_lbm_trainer_are_not_read(is_converted, tmp_path):
+    weights = LBM().state_dict()
+    content = {"model": weights, "args": Namespace(input_size=224, memory_size=None)}
+    model = loaded_lbm(content, is_converted, tmp_path)
+    assert runs.difference(model.state_dict(), weights) == []
+
+
+# ------------------------------------------------------------------------------ mvdiff
+
+
+@pytest.fixture
+def mvdiff(command):
+    """As `command`, but without tiny.yaml, which sets the domains and their attention."""
+
+    def words(options: dict, file: dict | None = None) -> list[str]:
+        usual = {"init": "mvdiff/tiny", "from_scratch": "true", "amp": "off", "accumulation": 1}
+        found = command("mvdiff", usual | {"validate_every": 0} | options, file)
+        return [found[0], *found[3:]]
+
+    return words
+
+
+STAGE_2 = {"unet_from_pretrained_kwargs": {"cd_attention_mid": True}}
+
+
+@expensive
+@pytest.mark.parametrize(("file", "expected"), [(STAGE_2, "joint"), (None, "mix")])
+def test_cross_domain_attention_implies_both_domains(file, expected, mvdiff, start):
+    found = start(mvdiff({}, file))
+    assert found.cfg.data.pred_type == expected
+    assert found.state.model.joins_domains == (expected == "joint")
+
+
+@expensive
+def test_a_pred_type_in_a_file_is_not_replaced(mvdiff):
+    output = script(*mvdiff({}, STAGE_2 | {"pred_type": "mix"}), code=2)
+    assert "data.pred_type" in output.splitlines()[-1]
+
+
+@pytest.fixture
+def unet_config(tmp_path) -> dict:
+    """The option that names a UNet's config with cross-domain attention."""
+    content = json.loads((ROOT / "mvdiff/tiny/unet/config.json").read_text())
+    (tmp_path / "unet.json").write_text(json.dumps(content | {"cd_attention_mid": True}))
+    return {"parts.unet_config": tmp_path / "unet.json"}
+
+
+@expensive
+def test_a_new_run_warns_of_what_it_ignores_in_a_unet_config(unet_config, mvdiff, start):
+    [warning] = warnings_in(script(*mvdiff(unet_config | {"max_steps": 1})), "unet.json")
+    assert "model.cd_attention_mid" in warning
+    resumed = start(mvdiff(unet_config))
+    assert "resumed at step 1" in resumed.output
+    assert warnings_in(resumed.output, "unet.json") == []
+
+
+@expensive
+@pytest.mark.parametrize("value", one_of([True, False], True))
+def test_a_typed_value_overrules_a_unet_config_in_silence(value, unet_config, mvdiff, start):
+    found = start(mvdiff(unet_config | {"model.cd_attention_mid": json.dumps(value)}))
+    assert found.state.model.joins_domains == value
+    assert warnings_in(found.output, "unet.json") == []
+
+
+@expensive
+def test_colours_alone_need_no_cross_domain_attention(
+    unet_config, mvdiff, start, tmp_path, tmp_path_factory
+):
+    without_normals = shutil.ignore_patterns("normals*")
+    shutil.copytree(tiny_data(tmp_path_factory, "mvdiff"), tmp_path / "rgb", ignore=without_normals)
+    found = start(mvdiff(unet_config | {"data.root": None, "data": tmp_path / "rgb"}, STAGE_2))
+    assert found.cfg.data.pred_type == "color"
+    assert warnings_in(found.output, "unet.json") == []
+
+
+# ------------------------------------------------------------------------------ pi3
+
+KEPT = "model.num_dec_blk_not_to_checkpoint"
+
+
+@pytest.fixture
+def stage_1(command, tmp_path):
+    """Trains with so many blocks that are not recomputed. Returns the options of a later stage."""
+
+    def train(blocks: int) -> dict:
+        script(*command("pi3", {KEPT: blocks, "steps": 1, "workspace": tmp_path / "first"}))
+        return {"init": tmp_path / "first"}
+
+    return train
+
+
+@expensive
+@pytest.mark.parametrize(("first", "second"), one_of([(30, 4), (1, 1)], (30, 4)))
+def test_a_later_stage_recomputes_at_least_the_default(first, second, stage_1, command, start):
+    found = start(command("pi3", stage_1(first)))
+    assert config.find(found.cfg, KEPT) == second
+
+
+@expensive
+def test_a_later_stage_keeps_its_own_value_when_it_resumes(stage_1, command, start):
+    options = stage_1(30)
+    script(*command("pi3", options | {KEPT: 30, "max_steps": 1}))
+    found = start(command("pi3", options))
+    assert "resumed at step 1" in found.output
+    assert config.find(found.cfg, KEPT) == 30
