@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 import torch
 from huggingface_hub import constants
-from runs import ROOT, call, generated, run
+from runs import ROOT, call, generated, run, start
 
 from bench import gpu
 from common.weights import NoRandomInit
@@ -37,6 +37,15 @@ CRASHES = {
     "after a caught lack": f"{NO_MEMORY['allocator']}\n{TRACEBACK}KeyError: 'depth'",
 }
 PARTS = ["step lbm", "train lbm"]
+LEARNS = """
+import sys, time
+
+for step in range(41, 6000):
+    with open(sys.argv[1], "a") as file:
+        print('{"step": %d, "loss/loss": %r}' % (step, 80 / step), file=file)
+    time.sleep(0.01)
+"""
+HANGS = "import time; time.sleep(60)"
 
 
 def ending(error: str) -> str:
@@ -68,10 +77,10 @@ def make_gpu(tmp_path_factory, tmp_path, monkeypatch, capsys):
                     print(json.dumps({"step": step} | row), file=file)
             assert system not in started
             running.append(1 + sum(it.poll() is None for it in started.values()))
-            code = program if system == "lbm" else "import time; time.sleep(60)"
+            code = program if system == "lbm" else LEARNS
             with open(workspace / "output.txt", "w") as file:
-                started[system] = launch(["-S", "-c", code], file)
-            if system == "lbm":
+                started[system] = launch(["-S", "-c", code, str(workspace / "metrics.jsonl")], file)
+            if code not in (LEARNS, HANGS):
                 started[system].wait()
             return started[system]
 
@@ -126,6 +135,58 @@ def test_a_killed_part_fails_with_its_signal(make_gpu, part):
 
 def test_a_training_without_a_step_fails(make_gpu):
     assert make_gpu("train lbm", losses=[]).code == 1
+
+
+@pytest.mark.parametrize("rows", [0, 1, 40])
+def test_a_training_that_hangs_fails_and_is_ended(make_gpu, rows, monkeypatch):
+    monkeypatch.setattr(gpu, "LIMIT", 0.02)
+    result = make_gpu("train lbm", losses=FALLING[:rows], program=HANGS)
+    assert result.code == 1 and result.rows["train lbm"].startswith("FAILED")
+    assert result.started["lbm"].poll() is not None
+
+
+def test_a_training_that_goes_on_logging_passes(make_gpu):
+    result = make_gpu("train lbm", program=LEARNS)
+    assert result.code == 0 and int(result.rows["train lbm"].split()[0]) > len(FALLING)
+
+
+DEAD = {
+    "0 in one row": [0.0],
+    "0 throughout": [0.0] * 40,
+    "0 in the end": [*FALLING, *[0.0] * 20],
+    "0 in most rows": [*FALLING, *[0.0, 0.0, 1.0] * 7],
+    "constant in two rows": [3.5] * 2,
+    "constant throughout": [3.5] * 40,
+    "constant in the end": [*FALLING, *[1.5] * 20],
+}
+
+
+@pytest.mark.parametrize("kind", DEAD)
+def test_a_loss_of_0_or_a_constant_one_fails(make_gpu, kind):
+    result = make_gpu("train lbm", losses=DEAD[kind])
+    assert result.code == 1 and f"the loss is {kind.split()[0]}" in result.rows["train lbm"]
+
+
+LEARNING = {
+    "one row of 0": [*FALLING, 0.0],
+    "two equal rows": [*FALLING, FALLING[-1]],
+    "tiny losses": [1e-9 * loss for loss in FALLING],
+}
+
+
+@pytest.mark.parametrize("kind", LEARNING)
+def test_a_falling_loss_passes_without_a_mark(make_gpu, kind):
+    result = make_gpu("train lbm", losses=LEARNING[kind])
+    assert result.code == 0 and "did not fall" not in result.screen
+
+
+@pytest.mark.parametrize("losses", [np.linspace(5, 7, 30).tolist(), [3.0, 3.1] * 20])
+def test_a_loss_that_did_not_fall_is_marked_in_its_row_and_in_the_summary(make_gpu, losses):
+    for _ in range(2):  # the second time, from the stored results
+        result = make_gpu("train lbm", "train pi3", losses=losses)
+        summary = re.search(r".*2 passed.*", result.screen)[0]
+        assert result.code == 0 and "train lbm" in summary and "train pi3" not in summary
+        assert [name for name, row in result.rows.items() if "did not fall" in row] == ["train lbm"]
 
 
 @pytest.mark.parametrize(
@@ -184,7 +245,78 @@ def test_the_trainings_that_ran_side_by_side_are_repeated(make_gpu, tmp_path):
     assert len(result.started) == 5 and "2 -> 39" not in result.screen
 
 
+@pytest.mark.parametrize(
+    "owner, name", [(torch, "__version__"), (torch.version, "cuda"), (gpu, "__version__")]
+)
+def test_results_of_other_versions_are_not_shown_as_new(make_gpu, owner, name, tmp_path):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(owner, name, "0.1")
+        assert make_gpu(*PARTS).code == 0
+        assert not make_gpu(*PARTS).started
+    earlier = (tmp_path / "cpu-small.json").read_text()
+    result = make_gpu("train lbm", program=ending(CRASHES["bug"]))
+    assert result.code == 1 and list(result.rows) == ["train lbm"]
+    assert earlier in [file.read_text() for file in tmp_path.iterdir()]
+
+
+@pytest.mark.parametrize("has_pytest", [False, True])
+def test_without_pytest_only_the_tests_fail(make_gpu, has_pytest, monkeypatch):
+    gpu_tests = gpu.gpu_tests
+
+    def on_a_gpu() -> dict:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(torch.cuda, "is_available", lambda: True)
+            patch.setattr(gpu, "python", lambda *_: "3 passed")
+            patch.setitem(sys.modules, "pytest", pytest if has_pytest else None)
+            return gpu_tests()
+
+    monkeypatch.setattr(gpu, "gpu_tests", on_a_gpu)
+    result = make_gpu("tests", "train lbm")
+    assert result.code == (not has_pytest) and "FAILED" not in result.rows["train lbm"]
+    assert ("3 passed" if has_pytest else "pip install pytest") in result.rows["tests"]
+
+
 # ------------------------------------------------------------------------------ the real scripts
+
+WITH_FEW_PACKAGES = """
+import sys
+from importlib import metadata
+
+import pytest, torch
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+
+lines = open("requirements.txt", encoding="utf-8").read().splitlines()
+wanted = ["pytest", *(line for line in lines if line and not line.startswith("#"))]
+installed = set()
+while wanted:
+    package = Requirement(wanted.pop())
+    name = canonicalize_name(package.name)
+    if name not in installed and (not package.marker or package.marker.evaluate({"extra": ""})):
+        installed.add(name)
+        wanted += metadata.requires(name) or []
+for module, packages in metadata.packages_distributions().items():
+    if installed.isdisjoint(map(canonicalize_name, packages)):
+        sys.modules.setdefault(module, None)
+assert sys.modules["xdist"] is None
+torch.cuda.is_available = lambda: True
+sys.exit(pytest.main(sys.argv[1:]))
+"""
+
+
+@pytest.mark.slow
+def test_the_gpu_tests_are_collected_with_only_the_requirements_and_pytest(monkeypatch):
+    def collect(*words: str) -> str:
+        options = [*words[2:], "--collect-only", "-p", "no:cacheprovider"]
+        process = start("-c", WITH_FEW_PACKAGES, *options, PYTEST_DISABLE_PLUGIN_AUTOLOAD="1")
+        output, _ = process.communicate()
+        assert process.returncode == 0, output  # which is 5 if there is no test
+        return output
+
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    monkeypatch.setattr(gpu, "python", collect)
+    gpu.gpu_tests()
+
 
 WITH_FAULT = """
 import runpy, sys, torch
@@ -228,6 +360,12 @@ def test_the_verdict_on_what_a_real_training_writes(fault, verdict, command, tmp
     code = int(fault == RAISE)
     (tmp_path / "run/output.txt").write_text(run(tmp_path / "start.py", *words, code=code))
     assert gpu.learnt(tmp_path / "run", code).startswith(verdict)
+
+
+def test_a_training_reports_its_own_hang_before_it_is_ended(tmp_path, monkeypatch):
+    monkeypatch.setattr(gpu, "launch", lambda words, output: words)
+    _, *words = gpu.start("lbm", tmp_path, tmp_path / "run", small=False)
+    assert 0 < import_module("lbm.train").parse(words).timeout < gpu.LIMIT / 2
 
 
 class Built(BaseException):

@@ -1,0 +1,192 @@
+"""Where a training uses TF32, what that does to pi3's cameras, and a collapsing fp16 loss scale."""
+
+from argparse import Namespace
+from importlib import import_module
+from unittest.mock import Mock
+
+import numpy as np
+import pytest
+import torch
+from runs import ROOT, run
+from scipy.spatial.transform import Rotation
+from test_common_validation import Run
+from torch import Tensor, nn
+from torch.utils._python_dispatch import TorchDispatchMode
+
+from common.config import Config
+from common.resume.record import FORMAT
+from common.runtime.gpu import set_tf32
+from common.state import StepGuard, new_state
+from pi3.loss import camera_loss, normalise_truth
+from pi3.nets.geometry import make_poses
+
+NOWHERE = (False, False)
+CONVOLUTIONS = (False, True)
+EVERYWHERE = (True, True)
+PI3X = "pi3 --config pi3/configs/train_pi3x.yaml"
+
+
+@pytest.fixture(autouse=True)
+def tf32_is_off_afterwards(monkeypatch):
+    monkeypatch.chdir(ROOT)
+    monkeypatch.setattr("signal.signal", lambda *_: None)
+    yield
+    set_tf32(False)
+
+
+def switches() -> tuple[bool, bool]:
+    return torch.backends.cuda.matmul.allow_tf32, torch.backends.cudnn.allow_tf32
+
+
+def switches_of(cfg) -> tuple[bool, bool]:
+    model = nn.Linear(1, 1)
+    new_state(cfg, model, torch.optim.SGD(model.parameters()), Mock())
+    return switches()
+
+
+@pytest.mark.parametrize(
+    "command, expected",
+    [
+        (PI3X, CONVOLUTIONS),
+        (f"{PI3X} deterministic=false", CONVOLUTIONS),
+        (f"{PI3X} allow_tf32=true", EVERYWHERE),
+        (f"{PI3X} allow_tf32=false", NOWHERE),
+        (f"{PI3X} --config FILE", NOWHERE),
+        (f"{PI3X} --deterministic", NOWHERE),
+        (f"{PI3X} amp=off", NOWHERE),
+        ("stereo amp=bf16", CONVOLUTIONS),
+        ("moge --config moge/configs/tiny.yaml amp=bf16", EVERYWHERE),
+        ("moge --config moge/configs/tiny.yaml amp=bf16 --allow_tf32 false", NOWHERE),
+    ],
+)
+def test_convolutions_use_tf32_under_amp_unless_told_otherwise(command, expected, tmp_path):
+    file = tmp_path / "exact.yaml"
+    file.write_text("allow_tf32: false\n")
+    system, *words = command.replace("FILE", str(file)).split()
+    assert switches_of(import_module(f"{system}.train").parse(words)) == expected
+
+
+class Options(Namespace):
+    def get(self, key: str, default=None):
+        return getattr(self, key, default)
+
+
+@pytest.mark.parametrize(
+    "kind", [Config, lambda values: Options(**values)], ids=["Config", "Namespace"]
+)
+@pytest.mark.parametrize("allowed", [False, True])
+def test_the_config_of_a_users_program_is_taken_literally(kind, allowed):
+    cfg = kind({"amp": "bf16", "allow_tf32": allowed, "max_bad_steps": 3})
+    assert switches_of(cfg) == (allowed, allowed)
+
+
+def test_validation_stays_in_float32(tmp_path):
+    seen = set()
+    training = Run(tmp_path, reference=lambda _: seen.add(switches()) or 1.0)
+    training.checkpoints.run.first_format = FORMAT
+    set_tf32(False, in_convolutions=True)
+    training.validation.start(0, 10)
+    training.at(10, 1.0)
+    training.end()
+    assert seen == {NOWHERE} and switches() == CONVOLUTIONS
+
+
+LOGS_PRECISION = """
+import torch
+from unittest.mock import Mock
+from common.state import new_state
+from pi3.train import parse
+
+model = torch.nn.Linear(1, 1).cuda()
+for words in ([], ["allow_tf32=false"], ["allow_tf32=true"]):
+    new_state(parse(words), model, torch.optim.SGD(model.parameters()), Mock(text=print))
+"""
+
+
+@pytest.mark.expensive
+def test_the_log_says_where_tf32_is_used(tmp_path):
+    (tmp_path / "start.py").write_text(LOGS_PRECISION)
+    output = run(tmp_path / "start.py", gpu="h100", PYTHONPATH=str(ROOT))
+    default, forbidden, allowed = (line for line in output.splitlines() if "precision:" in line)
+    assert "TF32 convolutions" in default and "TF32" not in forbidden and "TF32 matmuls" in allowed
+
+
+# ------------------------------------------------------------------------------ pi3's cameras
+
+
+class ShortProducts(TorchDispatchMode):
+    """Imitates TF32: the factors of float32 matrix products keep 11 significant bits."""
+
+    def __torch_dispatch__(self, function, types, args=(), kwargs=None):
+        if function in (torch.ops.aten.mm.default, torch.ops.aten.bmm.default):
+            parts = map(torch.frexp, args)
+            args = [torch.ldexp(fraction.half().float(), power) for fraction, power in parts]
+        return function(*args, **kwargs or {})
+
+
+def cameras(degrees: float) -> tuple[Tensor, Tensor]:
+    """Predicted and true poses (1, 6, 4, 4), whose rotations differ by this angle."""
+    rng = np.random.default_rng(0)
+    true = Rotation.from_rotvec(rng.normal(size=(6, 3)))
+    axes = rng.normal(size=(6, 3))
+    errors = Rotation.from_rotvec(degrees * axes / np.linalg.norm(axes, axis=1)[:, None], True)
+    places = torch.tensor(rng.normal(size=(6, 3)))
+    both = [make_poses(torch.tensor(it.as_matrix()), places) for it in (true * errors, true)]
+    return both[0][None], both[1][None]
+
+
+def rotation_loss(poses: Tensor, truth: Tensor) -> tuple[float, Tensor]:
+    """The loss and its gradient, from the truth as a training prepares it."""
+    poses = poses.float().requires_grad_()
+    points = torch.ones(1, 6, 1, 1, 3)
+    _, truth = normalise_truth(points, truth.float(), points[..., 0] > 0)
+    _, loss = camera_loss(poses, truth)
+    return loss.item(), torch.autograd.grad(loss, poses)[0]
+
+
+@pytest.mark.parametrize("degrees", [0.4, 30])
+def test_the_rotation_loss_sees_small_angles_under_tf32(degrees):
+    poses, truth = cameras(degrees)
+    found, true = (it[0, :, None, :3, :3].mT @ it[0, None, :, :3, :3] for it in (poses, truth))
+    angles = Rotation.from_matrix((found.mT @ true).flatten(0, 1).numpy()).magnitude()
+    _, exact_gradient = rotation_loss(poses, truth)
+    with ShortProducts():
+        loss, gradient = rotation_loss(poses, truth)
+    assert loss == pytest.approx(angles.sum() / 30, rel=0.01)
+    assert (gradient - exact_gradient).norm() < 0.01 * exact_gradient.norm()
+
+
+# ------------------------------------------------------------------------------ the loss scale
+
+
+def warnings_of(faults: list[str], scale: float, is_fp16: bool = True) -> list[list[str]]:
+    """The warnings of each step, whose "loss" or "gradient" is not finite, or neither."""
+    model = nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters())
+    scaler = torch.amp.GradScaler("cpu", init_scale=scale, enabled=is_fp16)
+    said = []
+    guard = StepGuard(model, 100, said.append, scaler)
+    found = []
+    for fault in faults:
+        loss = model(torch.ones(1)).sum() * (torch.nan if fault == "loss" else 1)
+        scaler.scale(loss * (torch.inf if fault == "gradient" else 1)).backward()
+        scaler.unscale_(optimizer)
+        guard.step(optimizer, loss, model.weight.grad.norm(), "a step")
+        scaler.update()
+        optimizer.zero_grad()
+        guard.read_last()
+        found.append([line for line in said if "WARNING" in line])
+        said.clear()
+    return found
+
+
+@pytest.mark.parametrize("fault", ["loss", "gradient"])
+def test_a_loss_scale_below_1_is_warned_of(fault):
+    found = warnings_of([fault, "", fault, "", fault, ""], scale=4)
+    assert [len(lines) for lines in found] == [0, 0, 0, 0, 1, 0]
+    assert "amp" in found[4][0] and "bf16" not in found[4][0]  # older cards fall back to fp16
+
+
+def test_the_first_overflows_and_steps_without_a_scale_get_no_warning():
+    assert not any(warnings_of(["gradient"] * 8 + [""], scale=2**16))
+    assert not any(warnings_of(["loss", ""] * 4, scale=1, is_fp16=False))
