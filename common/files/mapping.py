@@ -10,7 +10,7 @@ from typing import TypeVar
 import numpy as np
 
 from ..runtime import system
-from .disk import tell_once
+from .disk import is_io_error, tell_once
 
 T = TypeVar("T")
 
@@ -24,8 +24,10 @@ def mapped_or_read(map_file: Callable[[], T], read_file: Callable[[], T]) -> T:
         return read_file()
     try:
         return map_file()
-    except (OSError, RuntimeError):
+    except (OSError, RuntimeError) as error:
         content = read_file()
+        if is_io_error(error):  # which says nothing about mmap
+            return content
     tell_once("WARNING: the file system lacks mmap: reading whole files, which is slower")
     return content
 
