@@ -26,7 +26,7 @@ from common.zoo.private_paths import without_paths
 
 from ..eval import MEASURES
 from ..model import FoundationStereo
-from ..weights import PAGE, SETTINGS, arguments_of, file_of, warn_of_missing_range
+from ..weights import PAGE, SETTINGS, arguments_of, file_of, lacks_range
 
 _DEFAULTS = yaml.safe_load(yaml.safe_dump(FoundationStereo.__init__.__kwdefaults__))  # with lists
 # The official code reads these from cfg.yaml and has no defaults for them
@@ -91,7 +91,9 @@ def main() -> None:
     args = convert.parse(__doc__, file_of, "a file for the official code, or FOLDER/ to upload")
     weights, about = convert.read(args)
     arguments = yaml.safe_load(yaml.safe_dump(arguments_of(weights, about, args.input)))
-    warn_of_missing_range(args.input, about, arguments, "set max_disp in a cfg.yaml beside it,")
+    if lacks_range(about, arguments):  # the export would store our default as a fact
+        remedy = "write its training's max_disp into a cfg.yaml beside it, as in `max_disp: 192`"
+        raise ValueError(f"{args.input} stores no search range: {remedy}")
     if args.to_folder:  # arguments from a cfg.yaml may contain local paths
         arguments = without_paths(arguments)
     beside = args.output.parent / "cfg.yaml"

@@ -229,13 +229,13 @@ def test_a_file_in_the_published_format_has_the_published_range(openstereo, caps
 
 
 @expensive
-@pytest.mark.parametrize("is_known", [False, True])
-def test_convert_warns_of_an_unknown_range(is_known, openstereo, tmp_path):
-    if is_known:
-        store_range(openstereo)
-    output = script("stereo/tools/convert.py", "-i", openstereo, "-o", tmp_path / "out/model.pth")
-    assert len(warnings_in(output, str(openstereo))) == (0 if is_known else 1)
-    assert config.read(tmp_path / "out/cfg.yaml").max_disp == (96 if is_known else 416)
+def test_convert_refuses_an_unknown_range(openstereo, tmp_path):
+    words = ["stereo/tools/convert.py", "-i", openstereo, "-o", tmp_path / "out/model.pth"]
+    assert "max_disp" in script(*words, code=2)
+    assert not (tmp_path / "out/cfg.yaml").exists()
+    store_range(openstereo)
+    script(*words)
+    assert config.read(tmp_path / "out/cfg.yaml").max_disp == 96
 
 
 @expensive
