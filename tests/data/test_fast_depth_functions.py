@@ -74,6 +74,12 @@ FORMS = {
 }
 
 
+def test_fit_depth_keeps_the_gradient_and_type_of_a_tensor():
+    depth = torch.ones(2, 3, dtype=torch.bfloat16, requires_grad=True)
+    fit_depth(depth, (4, 6)).sum().backward()
+    assert depth.grad.tolist() == 2 * [3 * [4.0]]
+
+
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize("shape", [(9, 14), (80, 61)])
 def test_fit_depth(form, shape):

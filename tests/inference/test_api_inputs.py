@@ -35,7 +35,7 @@ def track(change) -> torch.Tensor:
     return lbm.model.inference(change(video), torch.tensor([[[0.0, 30, 20]]]))["points"]
 
 
-@pytest.mark.parametrize("mean, spread", [(0, 255), (127.5, 127.5), (115, 58)])
+@pytest.mark.parametrize("mean, spread", [(0, 255), (127.5, 127.5), (115, 58), (0, 1 / 257)])
 def test_a_normalised_clip_is_warned_of(mean, spread):
     with pytest.warns(UserWarning, match="255") as caught:
         track(lambda video: (video.float() - mean) / spread)
@@ -208,13 +208,13 @@ def refined_disparity(image, other) -> np.ndarray:
     return found
 
 
-def refined_cameras(image, other) -> np.ndarray:
+def refined_cameras(image, other, **options) -> np.ndarray:
     y, x = np.mgrid[:30, :40]
     wall = np.dstack([(x - 19.5) / 20, (y - 14.5) / 20, np.full(x.shape, 2)])
     walls = np.float32([wall, wall])
     out = {"local_points": walls, "points": walls, "camera_poses": np.float32([np.eye(4)] * 2)}
     out = {name: other(value) for name, value in out.items()}
-    found = refine_cameras(map(image, shifted_views()), out, warn=None)
+    found = refine_cameras(map(image, shifted_views()), out, warn=None, **options)
     assert found["matched"].all()
     return found["camera_poses"]
 
@@ -250,6 +250,20 @@ def test_refine_takes_queries_as_a_list_of_whole_numbers():
     as_list = lambda array: array.astype(int).tolist() if array.ndim == 2 else array
     expected = refined_tracks(np.asarray, np.asarray)
     np.testing.assert_array_equal(refined_tracks(np.asarray, as_list), expected)
+
+
+def test_refine_takes_grey_arrays_with_a_channel_axis():
+    grey = lambda image: cv2.cvtColor(image, cv2.COLOR_RGB2GRAY)[..., None]
+    expected = refined_tracks(lambda image: grey(image).repeat(3, 2), np.asarray)
+    np.testing.assert_array_equal(refined_tracks(grey, np.asarray), expected)
+
+
+@pytest.mark.expensive
+def test_refine_treats_intrinsics_that_are_not_finite_as_unknown(monkeypatch):
+    monkeypatch.setattr("pi3.inference.refine.PIXELS", 160 * 120)
+    with pytest.warns(UserWarning, match="intrinsics"):
+        found = refined_cameras(np.asarray, np.asarray, intrinsics=[K * np.nan, None])
+    np.testing.assert_array_equal(found, refined_cameras(np.asarray, np.asarray))
 
 
 def test_refine_still_takes_byte_arrays_that_infer_refuses():
