@@ -334,7 +334,7 @@ def test_converting(system, state, home):
 
 
 @pytest.mark.usefixtures("project")
-@pytest.mark.parametrize("system", [pytest.param(it, marks=[slow] * (it != "pi3")) for it in ALL])
+@pytest.mark.parametrize("system", [pytest.param(it, marks=[slow] * (it != "moge")) for it in ALL])
 def test_converting_after_a_long_outage_of_one_file(system, home):
     """What the first command has written without that file may be kept as a backup."""
     trial = converting(system, home)
