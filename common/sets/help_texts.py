@@ -31,6 +31,9 @@ Ambiguous calibration files, also in training and inference (*: the choice is pr
   KITTI)                      --camera rectified for P
   row-major or column-major   whichever gives valid intrinsics or a valid pose (* if column-major)
   a principal point of 0, 0   rejected, or replaced by the image centre *
+  numbers with unknown names  read in their order, with a warning, if that gives a plausible camera
+  a fisheye or panoramic      rejected if the chosen camera has it: undistort the images, or use a
+  model                       rectified P in the same file. Any other mention of one is a warning
 """
 
 RGBD_FILES = """\
@@ -54,7 +57,8 @@ Ambiguous images and depth maps, also in training and inference (*: the choice i
 
 RGBD_CONVERT = f"""\
 Depth is dropped and counted if its pixel is transparent, if undistortion moves it out of the image,
-or if an option excludes it. The samples of a missing source stay.
+or if an option excludes it. The samples of a missing source stay. A camera's skew is removed: for
+moge always, for pi3 above 1 % of fx.
 
 {VERIFIED}
 {RERUN}
@@ -71,8 +75,8 @@ Finds:
   intrinsics  for another size, in the wrong order or with a wrong focal length; lens distortion
 {finds}
 
-Misses: BGR; the unit of depth and the focal length in single images; edges of sparse depth; one bad
-image among good ones, unless its depth is flipped.
+Misses: BGR; the unit of depth and the focal length in single images, and for moge also in some
+sequences; edges of sparse depth; one bad image among good ones, unless its depth is flipped.
 """
 
 

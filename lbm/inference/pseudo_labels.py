@@ -1,4 +1,8 @@
-"""Writes predicted tracks as pseudo-labels for training, for `infer.py --labels`."""
+"""Writes predicted tracks as pseudo-labels for training, for `infer.py --labels`.
+
+Visible points whose predicted uncertainty is above 0.5 are dropped as unreliable.
+A later call adds to the folder, but refuses a different input with an existing name.
+"""
 
 from collections.abc import Iterable
 from pathlib import Path

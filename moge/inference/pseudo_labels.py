@@ -1,4 +1,9 @@
-"""Writes predicted depth as pseudo-labels for training, for `infer.py --labels`."""
+"""Writes predicted depth as pseudo-labels for training, for `infer.py --labels`.
+
+Masked pixels, depth edges (--threshold), and pixels whose depth differs by more than 5 % in the
+mirrored image are dropped as unreliable.
+A later call adds to the folder, but refuses a different input with an existing name.
+"""
 
 from pathlib import Path
 

@@ -1,6 +1,7 @@
-# Overfits a small network to one RGB-D sequence of yours: shows within minutes
+# Overfits a small network to one RGB-D sequence of yours: shows in about three minutes on one core
 # whether colour, depth, poses and intrinsics are consistent. It validates on the same sequence.
-# python pi3/train.py --config pi3/configs/overfit.yaml --data my_sequences
+#   python pi3/train.py --config pi3/configs/overfit.yaml --data my_sequences
+#   python pi3/eval.py --checkpoint workspace/pi3_overfit --data my_sequences --width 112
 workspace: workspace/pi3_overfit
 data:
   weights: {tartanair: 0, scannet: 0, co3d: 0, folder: 1}

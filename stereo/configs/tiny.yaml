@@ -1,6 +1,11 @@
 # A network of 1.9 M parameters, without the monocular branch, on generated pairs: learns on a CPU.
 # python -m synth stereo data/tiny/stereo
 # python stereo/train.py --config stereo/configs/tiny.yaml accumulation=2
+# Without any pretrained weights, the network does not learn from scenes at first. Train it on random textures, then on scenes:
+#   python stereo/tools/data.py textures data/textures
+#   python -m synth stereo data/stereo_200 --scenes 200
+#   python stereo/train.py --config stereo/configs/tiny.yaml --data data/textures --val data/tiny/stereo --data.image_augmentation [] --train_iters 1 --loss.stereo.sequence.params.init_weight 30 --max_steps 600 --workspace workspace/stereo_textures
+#   python stereo/train.py --config stereo/configs/tiny.yaml --data.datasets '[{"path":"data/stereo_200/train","weight":3},{"path":"data/textures","weight":1}]' --init workspace/stereo_textures --bn train --workspace workspace/stereo_scratch
 data:
   datasets:
     - {name: generated, path: data/tiny/stereo/train}

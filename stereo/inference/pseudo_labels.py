@@ -1,4 +1,9 @@
-"""Writes predicted disparities as pseudo-labels for training, for `infer.py --labels`."""
+"""Writes predicted disparities as pseudo-labels for training, for `infer.py --labels`.
+
+Pixels whose left and right disparities differ by more than 1 px, which includes occlusions, are
+dropped as unreliable.
+A later call adds to the folder, but refuses a different input with an existing name.
+"""
 
 from collections.abc import Callable
 from pathlib import Path
