@@ -10,6 +10,7 @@ from pathlib import Path
 from runs import ROOT, metrics, readme_commands, run, script
 
 DOWNLOADS = ("hf download ", "curl ")  # the folder already has a small version of their files
+WITH_COMMANDS = {"stereo": "tiny.yaml", "pi3": "overfit.yaml", "mvdiff": "tiny.yaml"}
 LAUNCHER = re.compile(r"^torchrun .*?(?=\b\w+/\w+\.py)")
 
 
@@ -22,16 +23,29 @@ def in_one_process(text: str) -> str:
     return LAUNCHER.sub("python ", text)
 
 
+def config_commands(system: str) -> list[str]:
+    """The recipes for a CPU, which are the indented commands in a config's comments."""
+    if system not in WITH_COMMANDS:
+        return []
+    text = (ROOT / system / "configs" / WITH_COMMANDS[system]).read_text()
+    commands = re.findall(r"^#   (python .*)", text, re.M)
+    assert commands, WITH_COMMANDS[system]
+    return commands
+
+
 def run_manual(
     system: str, commands: list[str], place: Path, small_form: Callable[[str], tuple[str, list]]
 ) -> None:
     """Run commands in `place`, and check the results of the README's two recipes among them.
     small_form: returns a command with stand-ins for published weights, and options to shorten it.
+    Those of "Try it" run first, as they make the stand-ins, and those of `config_commands` last.
     """
     for name in (system, "demo"):
         (place / name).symlink_to(ROOT / name)
+    trial = readme_commands(ROOT / system / "README.md", "Try it")
+    others = [text for text in commands if text not in trial]
     outputs = {}
-    for text in commands:
+    for text in (*trial, *others, *config_commands(system)):
         if f"{system}/plain.py" in text:
             _run(text, ["--steps", "1"], place)
         elif not text.startswith(DOWNLOADS):
@@ -59,7 +73,9 @@ def _check_recipe(system: str, title: str, file: str, place: Path) -> tuple[Path
     """A recipe scores and shares this file of its last workspace, and the shared folder loads.
     Returns the workspace and the command that scores it.
     """
-    *before, score, share = readme_commands(ROOT / system / "README.md", title)
+    commands = readme_commands(ROOT / system / "README.md", title)
+    (end,) = [i for i, text in enumerate(commands) if "tools/convert.py" in text]
+    *before, score, share = commands[: end + 1]
     trainings = [text for text in before if f"{system}/train.py" in text]
     workspace = [re.search(r"--workspace (\S+)", text)[1] for text in trainings][-1]
     assert score.startswith(f"python {system}/eval.py --checkpoint {workspace}{file} ")

@@ -47,6 +47,9 @@ def place(tmp_path, tmp_path_factory):
     for name in PAPER:
         for path, content in layouts[name.removesuffix("/train")][1].items():
             put(tmp_path / "data" / name / path, content)
+    for part in ("frames_finalpass", "disparity"):
+        folder = tmp_path / "data/sceneflow" / part
+        shutil.copytree(folder / "TRAIN", folder / "TEST")
     (tmp_path / "my_data.yaml").write_text(README.read_text().split("```yaml\n")[1].split("```")[0])
     (tmp_path / "K.txt").write_text("100 0 63.5 0 100 47.5 0 0 1\n0.1\n")
     return tmp_path
@@ -89,6 +92,8 @@ def test_every_command_runs(place):
     own = place / "data/stereo_own"
     assert [len(list_pairs(own / part)) for part in ("train", "val")] == [1, 1]
     assert (place / "data/fsd_packed" / "shards.json").exists()
+    for name in ("stereo_sceneflow", "stereo_scratch"):
+        assert (place / "workspace" / name / "checkpoint" / "00000001.pt").exists(), name
 
 
 def test_help_lists_every_key():

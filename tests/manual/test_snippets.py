@@ -130,6 +130,29 @@ def test_different_trainings_have_different_workspaces():
     assert {workspace: found for workspace, found in commands.items() if len(found) > 1} == {}
 
 
+def last_number(pattern: str, text: str) -> int:
+    return int(re.findall(rf"{pattern}[ =](\d+)", text)[-1])
+
+
+@pytest.mark.rule
+def test_the_examples_for_clusters_have_the_published_batch():
+    """The learning rate does not follow the batch size."""
+    published = {"lbm": 16, "stereo": 128, "pi3": 512}
+    job = (ROOT / "job.sh").read_text()
+    defaults = " ".join(re.findall(r"^#SBATCH (.*)", job, re.M))
+    text = job + (ROOT / "docs" / "training.md").read_text()
+    examples = re.findall(r"^[# ]*((?:sbatch|torchrun --nnodes) .* (\w+)/train\.py.*)", text, re.M)
+    assert {system for _, system in examples} == set(published)
+    for command, system in examples:
+        options = f"{defaults} {command}"
+        gpus = last_number("nodes", options) * last_number("per.node", options)
+        total = gpus * config.read(ROOT / system / "configs" / "default.yaml").batch_size
+        if "total_batch_size" in command:
+            assert last_number("total_batch_size", command) % total == 0, command
+            total = last_number("total_batch_size", command)
+        assert total == published[system], command
+
+
 @pytest.mark.rule
 def test_the_manual_uses_no_aliases():
     used = []
