@@ -345,6 +345,16 @@ def test_converting_after_a_long_outage_of_one_file(system, home):
     trial.fail_throughout(*files.values())
 
 
+@pytest.mark.usefixtures("project")
+@pytest.mark.parametrize("system", ["moge"])
+def test_a_second_outage_removes_no_converted_frame(system, home):
+    trial = converting(system, home)
+    assert trial.disturb(Disk(home, outage=home / "in/b/color/0000.png"))
+    assert trial.run(trial.command, Disk(home, outage=home / "in/b/depth/0001.npy"))
+    assert (home / "out/b/0001/image.jpg").exists()
+    assert "b/0001" in (home / "out/.val.txt").read_text()
+
+
 @slow
 @pytest.mark.parametrize("system", ["lbm", "mvdiff"])
 def test_preparing(system, home):
