@@ -215,6 +215,14 @@ def test_a_checkpoint_of_openstereo_loads_with_a_warning_of_its_range(openstereo
     assert runs.difference(loaded, stereo.weights.load_model("small").state_dict()) == []
 
 
+def test_a_users_file_with_an_optimizer_state_gets_no_warning(openstereo, capsys):
+    content = torch.load(openstereo, weights_only=True)
+    content["model"] = content.pop("model_state")
+    torch.save(content, openstereo)
+    stereo.weights.load_model(openstereo)
+    assert warnings_in(capsys.readouterr().out, "max_disp") == []
+
+
 def test_a_known_range_gets_no_warning(openstereo, capsys):
     assert stereo.weights.load_model(openstereo, max_disp=128).max_disp == 128
     store_range(openstereo)
