@@ -81,7 +81,7 @@ def name_clash(error: BaseException, path: Path) -> str:
         return ""
     if not Path(vars(sys.modules[top]).get("__file__") or "").is_relative_to(ROOT / top):
         return ""
-    remedy = "copy or rename it to another name, and import that"
+    remedy = "rename it, or run the script by its dotted name, as in docs/copying.md"
     if path.parent != ROOT and any((path.parent / it).exists() for it in (top, f"{top}.py")):
         remedy = f"write `from .{top} import ...`, or rename it"
     return f"; `{top}` is this repository's package: if the name clashes with yours, {remedy}"

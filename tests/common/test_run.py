@@ -1,4 +1,4 @@
-"""What a second command does in a used workspace: the table of docs/training.md, row by row, with
+"""What a second command does in a used workspace: the cases in resume/decision.py, in turn, with
 the trainer of trivial.py; then what the five real ones add to it.
 """
 
