@@ -231,7 +231,8 @@ def test_a_known_range_gets_no_warning(openstereo, capsys):
 
 
 def test_a_file_in_the_published_format_has_the_published_range(openstereo, capsys):
-    torch.save({"model": torch.load(openstereo)["model_state"], "epoch": 4}, openstereo)
+    weights = torch.load(openstereo, weights_only=True)["model_state"]
+    torch.save({"model": weights, "epoch": 4}, openstereo)
     assert stereo.weights.load_model(openstereo).max_disp == 416
     assert warnings_in(capsys.readouterr().out, "max_disp") == []
 
