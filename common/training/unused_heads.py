@@ -8,6 +8,7 @@ import torch
 from torch import Tensor, nn
 
 from .. import dist
+from ..runtime.words import plural
 
 STEPS = 5  # steps to wait before warning, as a single batch may lack the ground truth for a head
 _COUNTED = 20  # warn if most of this many first steps have no gradient at all
@@ -22,6 +23,8 @@ class UnusedHeads:
 
     Parts are the model's children, and deeper modules whose name ends with `head`. The check
     synchronizes with the device only until every part has had a gradient, usually in step one.
+
+    Also warns of LoRA factors outside the graph, as in a layer whose weight is read directly.
 
     Also warns if most of the first steps have no gradient at all. Those steps are counted on the
     device, and the count is read once.
@@ -41,12 +44,15 @@ class UnusedHeads:
         self._empty = _EmptySteps(model, say, why_dropped)
         self.steps = 0
         self.parts: dict[str, nn.Module] = {}
+        self._adapters: dict[str, nn.Module] = {}
         for name, module in model.named_modules():
             is_part = name.endswith("head") or (name != "" and "." not in name)
             is_optional = any(fnmatchcase(f"{name}.", pattern) for pattern in optional)
             trains = any(parameter.requires_grad for parameter in module.parameters())
             if is_part and trains and not is_optional:
                 self.parts[name] = module
+            if name.endswith(".lora_B") and trains and not is_optional:
+                self._adapters[name.removesuffix(".lora_B")] = module
 
     def check(self, finished: bool, dropped: Tensor | None = None) -> None:
         """Warns of parts or steps without a gradient. All ranks must call this after each step.
@@ -55,10 +61,26 @@ class UnusedHeads:
         dropped: a scalar tensor, the fraction of this rank's batches left out of the gradient.
         """
         self._empty.add(dropped)
+        self._check_adapters()
         self._check_parts(finished)
         if finished or self._empty.count == _COUNTED:
             self._empty.judge()
             self._empty.close()
+
+    def _check_adapters(self) -> None:
+        """Runs in the first step. Parts without any gradient are left to `_check_parts`."""
+        adapters, self._adapters = self._adapters, {}
+        if not adapters:
+            return
+        unused = tuple(f"{name}." for name, part in self.parts.items() if not gradients(part))
+        idle = [name for name, factor in adapters.items() if not gradients(factor)]
+        idle = [name for name in idle if not f"{name}.".startswith(unused)]
+        if idle:
+            fault = (
+                f"the LoRA factors of {plural(len(idle), 'layer')} do not train, such as {idle[0]}"
+            )
+            reason = "the network does not call that layer, or no loss depends on it"
+            self.say(f"WARNING: {fault}: {reason}; leave it out of lora_layers")
 
     def _check_parts(self, finished: bool) -> None:
         if not self.parts:
