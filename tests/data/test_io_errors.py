@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 import runs
 from failing_disk import Disk, Trial
+from hypersim_scenes import CAMERAS, ORIENTATIONS, SPLIT, distance_file, write_scene
 from open_scenes import SIZE, write_omega, write_wai
 from pi3_downloads import co3d_viewpoint, put
 from stereo_trees import forms, random_pair
@@ -103,6 +104,12 @@ def walls(write, root: Path) -> None:
         write(root / name, [view, view])
 
 
+def hypersim(root: Path) -> None:
+    """Two scenes to train on, and one of the official val."""
+    for number, split in enumerate(["train", "val", "train"], 1):
+        write_scene(root, f"ai_001_00{number}", split=split)
+
+
 def sintel(root: Path) -> None:
     touch(root, "final/{scene}/{n}.png", "depth/{scene}/{n}.dpt", "camdata_left/{scene}/{n}.cam")
 
@@ -161,7 +168,7 @@ PI3 = {
     "wai": partial(walls, write_wai),
     "vggt_omega": partial(walls, write_omega),
 }
-PI3 |= {it.__name__: it for it in (sintel, seven_scenes, nrgbd, dtu, eth3d, re10k)}
+PI3 |= {it.__name__: it for it in (hypersim, sintel, seven_scenes, nrgbd, dtu, eth3d, re10k)}
 PI3 |= {it.__name__: it for it in (tum, bonn, kitti)}
 STEREO = forms(*random_pair(0))
 
@@ -353,6 +360,32 @@ def test_a_second_outage_removes_no_converted_frame(system, home):
     assert trial.run(trial.command, Disk(home, outage=home / "in/b/depth/0001.npy"))
     assert (home / "out/b/0001/image.jpg").exists()
     assert "b/0001" in (home / "out/.val.txt").read_text()
+
+
+def converting_hypersim(home: Path) -> Trial:
+    for name, split in (("ai_001_001", "val"), ("ai_001_002", "train"), ("ai_001_003", "train")):
+        write_scene(home / "in", name, split=split, count=1)
+    age(home)
+    command = partial(tool, "moge", "convert", home / "in", home / "out")
+    result = partial(files_in, home / "out", ".set_aside/")
+    trial = Trial(home, [home / "out", home / "cache"], command, result)
+    assert len(trial.expected[".index.txt"].split()) == 2
+    return trial
+
+
+@slow
+@pytest.mark.usefixtures("project")
+@pytest.mark.parametrize("system", ["moge"])
+def test_converting_hypersim(system, home):
+    converting_hypersim(home).fail_each_operation()
+
+
+@slow
+@pytest.mark.parametrize(
+    "file", [CAMERAS, SPLIT, f"ai_001_003/{ORIENTATIONS}", f"ai_001_003/{distance_file(0)}"]
+)
+def test_converting_hypersim_after_a_long_outage_of_one_file(file, home):
+    converting_hypersim(home).fail_throughout(home / "in" / file)
 
 
 @slow
