@@ -218,3 +218,23 @@ def test_the_constraints_pin_every_requirement(minor):
     for needed in requirements_in("requirements-dev.txt"):
         assert pinned[canonicalize_name(needed.name)] in needed.specifier, "run make constraints"
         assert all(bound.operator == ">=" for bound in needed.specifier)
+
+
+def test_an_installed_build_for_cuda_12_is_not_replaced():
+    """Each build of PyTorch requires its own versions of these two."""
+    pinned = {pin.name for pin in requirements_in("constraints.txt")}
+    recipe = (ROOT / "Makefile").read_text().split("\nconstraints:")[1].split("\n\n")[0]
+    assert "torch" in pinned
+    for name in ("cuda-toolkit", "cuda-bindings"):
+        assert name not in pinned and f"--no-emit-package {name}" in recipe
+
+
+@pytest.mark.parametrize("module", versions.FLOOR)
+def test_only_an_old_opencv_is_uninstalled_first(module, monkeypatch):
+    """Its four packages write the same files, so pip takes the overwritten one for installed."""
+    monkeypatch.setattr(sys.modules[module], "__version__", TorchVersion("1.9.0"))
+    *before, install = versions.too_old().rpartition(": ")[2].split(" && ")
+    assert install == "pip install -r requirements.txt"
+    kinds = [f"opencv{a}-python{b}" for a in ("", "-contrib") for b in ("", "-headless")]
+    expected = [{"pip", "uninstall", "-y", *kinds}] if module == "cv2" else []
+    assert [set(command.split()) for command in before] == expected

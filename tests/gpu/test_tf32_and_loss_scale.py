@@ -2,15 +2,19 @@
 
 from argparse import Namespace
 from importlib import import_module
+from pathlib import Path
 from unittest.mock import Mock
 
 import numpy as np
 import pytest
 import torch
-from runs import ROOT, run
+import yaml
+from runs import ROOT, run, script
 from scipy.spatial.transform import Rotation
+from systems import SYSTEMS, tiny_data
 from test_common_validation import Run
 from torch import Tensor, nn
+from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from common.config import Config
@@ -64,6 +68,47 @@ def test_convolutions_use_tf32_under_amp_unless_told_otherwise(command, expected
     file.write_text("allow_tf32: false\n")
     system, *words = command.replace("FILE", str(file)).split()
     assert switches_of(import_module(f"{system}.train").parse(words)) == expected
+
+
+def switches_of_runs(home: Path, data: Path, system: str, *commands: str) -> list[tuple]:
+    """The switches in one step after each command. STORED stands for the run's config.yaml."""
+    words = SYSTEMS[system].words(data, home, {"workers": 0, "amp": "bf16", "vis_every": 0})
+    seen = []
+    with register_optimizer_step_pre_hook(lambda *_: seen.append(switches())):
+        for step, command in enumerate(commands, 1):
+            given = [*words, *command.split()]
+            if command == "STORED":
+                given = [words[0], "--config", home / "config.yaml"]
+            script(*given, f"max_steps={step}")
+    return seen
+
+
+@pytest.mark.expensive
+@pytest.mark.parametrize(
+    ("option", "expected"),
+    [("", CONVOLUTIONS), ("allow_tf32=false", NOWHERE), ("allow_tf32=true", EVERYWHERE)],
+)
+def test_the_stored_config_keeps_the_precision(option, expected, tmp_path, tmp_path_factory):
+    data = tiny_data(tmp_path_factory, "pi3")
+    assert switches_of_runs(tmp_path, data, "pi3", option, "STORED", "STORED") == [expected] * 3
+    stored = yaml.safe_load((tmp_path / "config.yaml").read_text())
+    assert stored.get("allow_tf32") == (expected[0] if option else None)
+
+
+@pytest.mark.parametrize(
+    ("words", "expected"),
+    [
+        ("--config pi3/configs/default.yaml", CONVOLUTIONS),
+        ("--config pi3/configs/default.yaml allow_tf32=false", NOWHERE),
+        ("--config pi3/configs/default.yaml --config MINE", NOWHERE),
+        ("--config MINE", NOWHERE),
+    ],
+)
+def test_only_the_shipped_default_yaml_is_no_choice(words, expected, tmp_path):
+    mine = tmp_path / "default.yaml"
+    mine.write_text("allow_tf32: false\n")
+    cfg = import_module("pi3.train").parse([*words.replace("MINE", str(mine)).split(), "amp=bf16"])
+    assert switches_of(cfg) == expected and cfg.allow_tf32 is False
 
 
 class Options(Namespace):

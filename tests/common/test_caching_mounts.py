@@ -1,0 +1,159 @@
+"""Imitations of mounts that remember old sizes and missing names, or that cannot append."""
+
+import builtins
+import errno
+import io
+import os
+from importlib import import_module
+from pathlib import Path
+
+import pytest
+import runs
+from repetitions import one_of
+from test_known_sources import ALL, OPTIONS, project  # noqa: F401
+from test_run import steps_in, train  # noqa: F401
+from test_run_sequences import files_in, home  # noqa: F401
+
+from common.files import locks
+from common.run import Run
+
+
+def cut_first_read(monkeypatch, size: int) -> list[Path]:
+    """s3fs and sshfs cut a file's first read to the size that they remember. Returns the cuts."""
+    read_bytes = Path.read_bytes
+    cut = []
+
+    def read(path: Path) -> bytes:
+        if path.name == "latest.pt" and not cut:
+            cut.append(path)
+            return read_bytes(path)[:size]
+        return read_bytes(path)
+
+    monkeypatch.setattr(Path, "read_bytes", read)
+    return cut
+
+
+def test_a_run_resumes_after_a_first_read_that_is_cut_short(train, monkeypatch):  # noqa: F811
+    train(max_steps=4)
+    cut = cut_first_read(monkeypatch, Path("run/checkpoint/latest.pt").stat().st_size - 64)
+    outcome = train(max_steps=5)
+    assert cut and outcome.refusal == "" and list(outcome.weights) == [5]
+
+
+@pytest.mark.parametrize("has_steps", [True, False])
+def test_a_real_second_run_is_still_refused(has_steps, train, monkeypatch):  # noqa: F811
+    start = Run.start
+
+    def start_late(*arguments):
+        monkeypatch.setattr(Run, "start", start)
+        train(max_steps=4)
+        start(*arguments)
+
+    if has_steps:
+        train(max_steps=2)
+        cut_first_read(monkeypatch, Path("run/checkpoint/latest.pt").stat().st_size - 64)
+    monkeypatch.setattr(Run, "start", start_late)
+    assert "another run" in train().refusal
+    assert steps_in("run") == [2, 4]
+
+
+@pytest.mark.parametrize("stale", one_of([".", "run", "run/checkpoint"], "run"))
+def test_a_name_that_nfs_remembers_as_missing_is_found(stale, train, monkeypatch):  # noqa: F811
+    """It forgets that a name was missing when the folder with that name is opened."""
+    train(max_steps=2)
+    scandir, is_file = os.scandir, Path.is_file
+    opened = set()
+    looks = []
+
+    def open_folder(path="."):
+        if isinstance(path, str | Path):
+            opened.add(os.path.abspath(path))
+        return scandir(path)
+
+    def is_visible(path: Path, **options) -> bool:
+        if path.name == "latest.pt":
+            looks.append(os.path.abspath(stale) in opened)
+            return looks[-1] and is_file(path, **options)
+        return is_file(path, **options)
+
+    monkeypatch.setattr(os, "scandir", open_folder)
+    monkeypatch.setattr(Path, "is_file", is_visible)
+    outcome = train(max_steps=3)
+    assert looks[0] and outcome.refusal == "" and list(outcome.weights) == [3]
+
+
+def test_the_folder_above_a_workspace_need_not_be_listable(train, monkeypatch):  # noqa: F811
+    scandir = os.scandir
+
+    def open_folder(path="."):
+        if isinstance(path, str | Path) and os.path.abspath(path) == os.path.abspath("users"):
+            raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), str(path))
+        return scandir(path)
+
+    Path("users").mkdir()
+    monkeypatch.setattr(os, "scandir", open_folder)
+    for step in (1, 2):
+        assert list(train(workspace="users/run", max_steps=step).weights) == [step]
+
+
+def test_the_holder_of_a_lock_reaches_the_server(tmp_path, monkeypatch):
+    synced = []
+    read = lambda descriptor: Path(f"/proc/self/fd/{descriptor}").read_text()
+    monkeypatch.setattr(os, "fsync", lambda descriptor: synced.append(read(descriptor)))
+    with locks.lock(tmp_path):
+        assert synced and synced[-1].endswith(f"pid {os.getpid()}")
+
+
+def test_a_lock_is_taken_on_a_mount_without_fsync(tmp_path, monkeypatch):
+    def refuse(_):
+        raise OSError(errno.EINVAL, os.strerror(errno.EINVAL))
+
+    monkeypatch.setattr(os, "fsync", refuse)
+    with locks.lock(tmp_path):
+        assert (tmp_path / "lock").read_text().endswith(f"pid {os.getpid()}")
+
+
+def forbid_appending(monkeypatch, mount: Path) -> list[Path]:
+    """As rclone's default mount: a file with content cannot be opened to append to it. Returns the
+    files that are opened for writing.
+    """
+    real = io.open
+    written = []
+
+    def opening(path, mode="r", *arguments, **options):
+        if str(path).startswith(f"{mount}/") and mode[0] != "r":
+            if mode[0] == "a" and os.path.exists(path) and os.path.getsize(path):
+                raise OSError(errno.EPERM, os.strerror(errno.EPERM), str(path))
+            written.append(Path(path))
+        return real(path, mode, *arguments, **options)
+
+    for owner in (builtins, io, Path):
+        monkeypatch.setattr(owner, "open", opening)
+    return written
+
+
+def is_sample(path: Path) -> bool:
+    return bool({".jpg", ".png", ".npy", ".npz", ".exr"}.intersection(path.suffixes))
+
+
+@pytest.mark.parametrize("system", one_of(ALL, "moge"))
+def test_convert_refuses_a_mount_that_cannot_append_at_once(project, monkeypatch):  # noqa: F811
+    project.add("a", "b")
+    written = forbid_appending(monkeypatch, project.out)
+    words = ["convert", project.source, project.out, *OPTIONS.get(project.system, [])]
+    line = runs.script(f"{project.system}/tools/data.py", *words, code=2).splitlines()[-1]
+    assert str(project.out) in line and "--vfs-cache-mode" in line
+    assert not any(map(is_sample, [*written, *project.out.rglob("*")]))
+    assert not list(project.out.rglob("*.probe"))
+
+
+@pytest.mark.parametrize("system", ["moge"])
+def test_a_set_is_converted_elsewhere_and_packed_there(project, tmp_path, monkeypatch):  # noqa: F811
+    project.add("a", "b")
+    packed = tmp_path / "mount/packed"
+    forbid_appending(monkeypatch, packed.parent)
+    project.convert()
+    assert not list(project.out.rglob("*.probe"))
+    assert runs.call(import_module("moge.tools.data").main, "pack", project.out, packed) == 0
+    image = (project.out / "a/0000/image.jpg").read_bytes()
+    assert any(image in content for content in files_in(packed).values())

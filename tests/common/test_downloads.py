@@ -1,0 +1,395 @@
+"""Failed downloads name their cause, and their advice works. The real huggingface_hub talks to a
+hub on the loopback address.
+"""
+
+import builtins
+import errno
+import hashlib
+import io
+import json
+import os
+import re
+import shlex
+import shutil
+import socket
+import sys
+import threading
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from itertools import product
+from pathlib import Path
+from types import SimpleNamespace
+
+import huggingface_hub
+import pytest
+import torch
+from huggingface_hub import constants, file_download
+from huggingface_hub.utils import _http
+from repetitions import one_of
+from safetensors.torch import save, save_file
+from torch import Tensor, nn
+
+from common.export import OnnxFile
+from common.files.mapped import read_metadata
+from common.weights import read_weights
+from common.zoo import hub, pretrained
+from common.zoo.encoders import load_encoder
+from moge.nets import pretrained as plain
+from mvdiff.weights import part_file
+
+WEIGHT = torch.tensor([[7.0]])
+CONTENT = save({"weight": WEIGHT})
+TIMM = "timm/vit_test.tag"
+FILES = {
+    "owner/name": {"model.safetensors": CONTENT},
+    pretrained.ENCODER: {"model.safetensors": CONTENT},
+    TIMM: {"model.safetensors": CONTENT, "config.json": b"{}"},
+    "owner/parts": {"vae/config.json": b"{}", "vae/diffusion_pytorch_model.safetensors": CONTENT},
+}
+
+
+def load_base_encoder(_: str) -> Tensor:
+    pretrained.encoder_weights.cache_clear()
+    try:
+        return pretrained.encoder_weights()["weight"]
+    finally:
+        pretrained.encoder_weights.cache_clear()
+
+
+def load_timm_encoder(name: str) -> Tensor:
+    vit = nn.Linear(1, 1, bias=False)
+    vit.pretrained_cfg = {"architecture": "vit_test"}
+    load_encoder(SimpleNamespace(vit=vit), name)
+    return vit.weight
+
+
+# {loader: (its model, a function that returns the model's only tensor)}
+LOADERS = {
+    "hub": ("owner/name", lambda name: read_weights(name)[0]["weight"]),
+    "base": (pretrained.ENCODER, load_base_encoder),
+    "mvdiff": ("owner/parts", lambda name: read_weights(part_file(name, "vae"))[0]["weight"]),
+    "timm": (TIMM, load_timm_encoder),
+    "plain": ("owner/name", lambda name: plain.read_weights(plain.find_file(name))[0]["weight"]),
+}
+every_loader = pytest.mark.parametrize("loader", one_of(LOADERS, "hub", "plain"))
+
+
+def load(loader: str, suffix: str = "") -> Tensor:
+    name, function = LOADERS[loader]
+    return function(name + suffix)
+
+
+def failure(loader: str, suffix: str = "") -> str:
+    """The loader's error, which must be one line and name the model."""
+    with pytest.raises(OSError) as found:
+        load(loader, suffix)
+    line = str(found.value)
+    assert "\n" not in line and LOADERS[loader][0] in line
+    return line
+
+
+# ------------------------------------------------------------------------------ the hub
+
+
+class Handler(BaseHTTPRequestHandler):
+    def do_HEAD(self) -> None:
+        self.answer()
+
+    def do_GET(self) -> None:
+        self.wfile.write(self.answer())
+
+    def answer(self) -> bytes:
+        server = self.server
+        repo, _, rest = self.path[1:].partition("/resolve/")
+        content = server.files.get(repo, {}).get(rest.partition("/")[2])
+        server.on_request()
+        status, headers = 200, {"X-Repo-Commit": "a" * 40}
+        if self.command in server.refusals:
+            status, headers = server.refusals[self.command]
+        elif content is None:
+            status = 404
+            headers = {} if server.is_mirror else headers | {"X-Error-Code": "EntryNotFound"}
+        else:
+            headers["ETag"] = f'"{hashlib.sha256(content).hexdigest()}"'
+        body = content if status == 200 else b""
+        self.send_response(status)
+        for name, value in (headers | {"Content-Length": str(len(body))}).items():
+            self.send_header(name, value)
+        self.end_headers()
+        return body
+
+    def log_message(self, *_) -> None:
+        pass
+
+
+class Hub(HTTPServer):
+    def __init__(self, monkeypatch, cache: Path):
+        super().__init__(("127.0.0.1", 0), Handler)
+        self.patch = monkeypatch
+        self.cache = cache
+        self.files = dict(FILES)
+        self.refusals = {}  # {method: (status, headers)}
+        self.is_mirror = False
+        self.on_request = lambda: None
+
+    def direct_client_to(self, port: int) -> None:
+        address = f"http://127.0.0.1:{port}"
+        template = f"{address}/{{repo_id}}/resolve/{{revision}}/{{filename}}"
+        self.patch.setattr(constants, "ENDPOINT", address)
+        self.patch.setattr(constants, "HUGGINGFACE_CO_URL_TEMPLATE", template)
+
+    def refuse(self, status: int, methods=("HEAD", "GET"), code="", message="") -> None:
+        headers = {"X-Error-Code": code, "X-Error-Message": message}
+        answer = status, {name: value for name, value in headers.items() if value}
+        self.refusals = dict.fromkeys(methods, answer)
+
+    def go_offline(self) -> None:
+        self.patch.setattr(constants, "HF_HUB_OFFLINE", True)
+
+    def close_port(self) -> None:
+        """The port stays reserved, but nothing listens on it."""
+        self.direct_client_to(self.closed.getsockname()[1])
+        # Each retry would make a new client, which reads all certificates
+        for name in ("close_session", "reset_sessions"):
+            self.patch.setattr(_http, name, lambda: None, raising=False)
+
+    def expire_token(self, **answer) -> None:
+        self.patch.setenv("HF_TOKEN", "hf_expired")
+        self.refuse(401, **answer)
+
+    def break_cache(self, number: int, reading: bool = False, only: str = "") -> None:
+        """Writing below the cache fails, to names that end with `only`. Unlike chmod, this also
+        stops root.
+        """
+
+        def failing(function, is_write):
+            def call(path, *arguments, **options):
+                name = str(path)
+                is_inside = name.startswith(f"{self.cache}/") and name.endswith(only)
+                if is_inside and (reading or is_write(*arguments, **options)):
+                    raise OSError(number, os.strerror(number), name)
+                return function(path, *arguments, **options)
+
+            return call
+
+        opening = failing(io.open, lambda mode="r", *_, **__: mode[0] != "r")
+        self.patch.setattr(builtins, "open", opening)
+        self.patch.setattr(io, "open", opening)
+        self.patch.setattr(Path, "open", opening)
+        self.patch.setattr(os, "mkdir", failing(os.mkdir, lambda *_, **__: True))
+        self.patch.setattr(os, "stat", failing(os.stat, lambda *_, **__: False))
+
+
+@pytest.fixture
+def server(tmp_path, monkeypatch):
+    """A working hub, an empty cache, no token, and no pauses between retries."""
+    monkeypatch.chdir(tmp_path)
+    server = Hub(monkeypatch, tmp_path / "cache")
+    server.cache.mkdir()
+    server.direct_client_to(server.server_port)
+    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
+    monkeypatch.setattr(constants, "HF_HUB_DISABLE_TELEMETRY", True)
+    monkeypatch.setattr(constants, "HF_HUB_CACHE", str(server.cache))
+    monkeypatch.setattr(constants, "HF_TOKEN_PATH", str(tmp_path / "token"))
+    monkeypatch.setenv("no_proxy", "127.0.0.1")
+    for name in ("HF_TOKEN", "HUGGING_FACE_HUB_TOKEN"):
+        monkeypatch.delenv(name, raising=False)
+    for module in (file_download, _http):
+        clock = SimpleNamespace(**vars(module.time) | {"sleep": lambda _: None})
+        monkeypatch.setattr(module, "time", clock)
+    threading.Thread(target=server.serve_forever, args=[0.005], daemon=True).start()
+    with server, socket.socket() as server.closed:
+        server.closed.bind(("127.0.0.1", 0))
+        yield server
+        server.shutdown()
+
+
+# ------------------------------------------------------------------------------ causes
+
+BAD_TOKEN = "Invalid credentials in Authorization header"
+# {cause: (how it comes about, a pattern of the error)}
+CAUSES = {
+    "offline": (Hub.go_offline, "HF_HUB_OFFLINE"),
+    "closed port": (Hub.close_port, "Connect.*refused"),
+    "403": (lambda it: it.refuse(403), "HTTP 403"),
+    "403 on GET": (lambda it: it.refuse(403, ["GET"]), "HTTP 403"),
+    "429": (lambda it: it.refuse(429), "HTTP 429"),
+    "503": (lambda it: it.refuse(503), "HTTP 503"),
+    "503 on GET": (lambda it: it.refuse(503, ["GET"]), "HTTP 503"),
+    "bad token": (lambda it: it.expire_token(message=BAD_TOKEN), "HF_TOKEN.*hf auth login"),
+    "bad token, no model": (lambda it: it.expire_token(code="RepoNotFound"), "HF_TOKEN.*hf auth"),
+    "mistyped": (lambda it: it.refuse(401, code="RepoNotFound"), "no such model"),
+    "gated": (lambda it: it.refuse(401, code="GatedRepo"), "request access.*HF_TOKEN"),
+    "quota": (lambda it: it.break_cache(errno.EDQUOT, only=".incomplete"), "quota.*HF_HOME"),
+    "full": (lambda it: it.break_cache(errno.ENOSPC, only=".incomplete"), "No space.*HF_HOME"),
+    "read-only": (lambda it: it.break_cache(errno.EROFS), "Read-only.*HF_HOME"),
+}
+QUICK = [("hub", "403"), ("hub", "bad token"), ("hub", "mistyped"), ("hub", "quota")]
+QUICK += [("plain", "403 on GET"), ("plain", "bad token, no model"), ("plain", "read-only")]
+
+
+@pytest.mark.parametrize(("loader", "cause"), one_of(list(product(LOADERS, CAUSES)), *QUICK))
+def test_a_failed_download_names_its_cause_and_no_other(loader, cause, server):
+    bring_about, pattern = CAUSES[cause]
+    bring_about(server)
+    line = failure(loader).replace(str(server.cache), "")
+    assert re.search(pattern, line)
+    for word in ("HF_HUB_OFFLINE", "HF_HOME", "HF_TOKEN"):
+        assert (word in line) == (word in pattern)
+    assert "interrupted" not in line
+    assert "HF_TOKEN" in pattern or "token" not in line.lower()
+
+
+CACHED = list(product(LOADERS, ["429", "bad token", "bad token, no model", "read-only"]))
+
+
+@pytest.mark.parametrize(("loader", "cause"), one_of(CACHED, ("hub", "bad token")))
+def test_cached_weights_load_despite_the_fault(loader, cause, server):
+    assert load(loader).equal(WEIGHT)
+    CAUSES[cause][0](server)
+    assert load(loader).equal(WEIGHT)
+
+
+@every_loader
+def test_an_unreadable_cache_is_named(loader, server):
+    load(loader)
+    server.break_cache(errno.EACCES, reading=True)
+    assert "HF_HUB_CACHE" in failure(loader)
+
+
+@pytest.mark.parametrize("cause", one_of(["403", "bad token", "quota", "unreadable"], "unreadable"))
+def test_without_its_encoder_the_default_network_is_small(cause, server, tmp_path):
+    save_file({"x": WEIGHT}, tmp_path / "base.safetensors", {"encoder": ""})
+    if cause == "unreadable":
+        assert pretrained.included(tmp_path) == "base"
+        server.break_cache(errno.EACCES, reading=True)
+    else:
+        CAUSES[cause][0](server)
+    assert pretrained.included(tmp_path) == "small"
+
+
+@pytest.mark.parametrize("loader", one_of(["hub", "timm", "mvdiff", "plain"], "plain"))
+def test_after_the_plain_404_of_a_mirror_the_next_file_is_tried(loader, server):
+    server.is_mirror = True
+    repo = LOADERS[loader][0]
+    torch.save({"weight": WEIGHT}, pickle := io.BytesIO())
+    files = {"config.json": b"{}", "pytorch_model.bin": pickle.getvalue()}
+    server.files[repo] = {}
+    line = failure(loader)
+    assert "HF_HUB_OFFLINE" not in line and "hf download" not in line
+    server.files[repo] = files
+    if torch.__version__ < "2.6":  # which downloads only the published pickles
+        assert "PyTorch" in failure(loader)
+    else:
+        assert load(loader).equal(WEIGHT)
+
+
+@every_loader
+def test_offline_mode_is_advised_before_the_wait_and_only_then(loader, server, monkeypatch):
+    monkeypatch.setattr(sys, "stderr", said := io.StringIO())
+    at_requests = []
+    server.on_request = lambda: at_requests.append(said.getvalue())
+    load(loader)
+    assert "HF_HUB_OFFLINE=1" in at_requests[0] and LOADERS[loader][0] in at_requests[0]
+
+    monkeypatch.setattr(sys, "stderr", said := io.StringIO())
+    load(loader)
+    shutil.rmtree(server.cache)
+    server.go_offline()
+    failure(loader)
+    assert "HF_HUB_OFFLINE" not in said.getvalue()
+
+
+@pytest.mark.parametrize("cause", one_of(["403", "bad token", "read-only"], "bad token"))
+def test_a_training_names_the_option_for_other_weights(cause, server):
+    bring_about, pattern = CAUSES[cause]
+    bring_about(server)
+    with pytest.raises(FileNotFoundError, match=f"{pattern}.* --start_from$"):
+        hub.fetch(hub.Network("encoder", "owner/name", "1 GB", "MIT"), "start_from")
+
+
+# ------------------------------------------------------------------------------ advice
+
+ADVISED = [(it, "") for it in ("base", "mvdiff", "timm", "plain")]
+ADVISED += [("mvdiff", "@v2"), ("timm", "@v2")]
+
+
+@pytest.mark.parametrize("keeps_links", one_of([True, False], False))
+@pytest.mark.parametrize(("loader", "suffix"), one_of(ADVISED, ("base", ""), ("mvdiff", "@v2")))
+def test_a_cache_that_is_copied_as_advised_works_offline(
+    loader, suffix, keeps_links, server, tmp_path, monkeypatch
+):
+    server.go_offline()
+    line = failure(loader, suffix)
+    assert "HF_HUB_CACHE" in line and "pass its path" not in line
+    repo, *options = shlex.split(re.search("`hf download (.*?)`", line)[1])
+    assert options[:1] in ([], ["--revision"])
+
+    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
+    for file in server.files[repo]:
+        revision = options[1] if options else None
+        huggingface_hub.hf_hub_download(repo, file, revision=revision, cache_dir="other_machine")
+    shutil.copytree("other_machine", "copy", symlinks=keeps_links)
+    shutil.rmtree("other_machine")
+    server.go_offline()
+    monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "copy"))
+    assert load(loader, suffix).equal(WEIGHT)
+
+
+def test_a_single_file_is_advised_where_an_option_takes_it(server):
+    server.go_offline()
+    line = failure("hub")
+    assert "https://huggingface.co/owner/name" in line and "hf download" not in line
+    Path("model.safetensors").write_bytes(CONTENT)
+    assert read_weights("model.safetensors")[0]["weight"].equal(WEIGHT)
+
+
+def test_a_local_folder_never_replaces_the_encoder_of_base(server, monkeypatch):
+    Path(pretrained.ENCODER).mkdir(parents=True)
+    save_file({"weight": -WEIGHT}, f"{pretrained.ENCODER}/model.safetensors")
+    server.go_offline()
+    assert "no such file or folder" not in failure("base")
+    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
+    assert load("base").equal(WEIGHT)
+    server.go_offline()
+    assert load("base").equal(WEIGHT)
+
+
+# ------------------------------------------------------------------------------ other content
+
+POINTER = b"version https://git-lfs.github.com/spec/v1\noid sha256:%s\nsize 88\n" % (b"0" * 64)
+PLACEHOLDERS = {
+    "pointer": (POINTER, "git lfs pull"),
+    "page": (b"<!DOCTYPE html><html><body>Download anyway</body></html>", "web page"),
+    "page after a mark": (b"\xef\xbb\xbf\r\n <HTML><body>Sign in</body></HTML>", "web page"),
+    "error of a bucket": (b'<?xml version="1.0"?><Error>AccessDenied</Error>', "web page"),
+    "other text": (b"no weights, and nothing that is known", ""),
+}
+READERS = {"common": read_weights, "plain": plain.read_file}
+READERS |= {"metadata": read_metadata, "onnx": OnnxFile}
+READ = [*product(["common", "plain"], ["w.pt", "w.safetensors"])]
+READ += [("metadata", "w.safetensors"), ("onnx", "w.onnx")]
+
+
+@pytest.mark.parametrize("kind", PLACEHOLDERS)
+@pytest.mark.parametrize(("reader", "name"), READ)
+def test_what_was_saved_in_place_of_weights_is_recognised(reader, name, kind, tmp_path):
+    content, words = PLACEHOLDERS[kind]
+    (tmp_path / name).write_bytes(content)
+    with pytest.raises(ValueError, match=name) as found:
+        READERS[reader](tmp_path / name)
+    line = str(found.value)
+    assert [it for it in ("git lfs pull", "web page") if it in line] == [words] * bool(words)
+    assert "\n" not in line and not (words and "weights_only" in line)
+
+
+@pytest.mark.parametrize("start", [b"<h", b"<!", b"<?", b"\n<"])
+def test_weights_that_begin_like_a_web_page_load(start, tmp_path):
+    """A .safetensors file begins with the length of its header."""
+    header = {"weight": {"dtype": "F32", "shape": [1, 1], "data_offsets": [0, 4]}}
+    text = json.dumps(header | {"__metadata__": {"note": "<html>"}}).encode()
+    text = text.ljust(int.from_bytes(start, "little"))
+    path = tmp_path / "w.safetensors"
+    path.write_bytes(start.ljust(8, b"\0") + text + WEIGHT.numpy().tobytes())
+    assert read_weights(path)[0]["weight"].equal(WEIGHT)
+    assert plain.read_file(path)["model"]["weight"].equal(WEIGHT)
+    assert read_metadata(path) == {"note": "<html>"}

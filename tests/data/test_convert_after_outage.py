@@ -1,0 +1,96 @@
+"""The source disk fails in the middle of a conversion, and the command is run again."""
+
+import re
+from importlib import import_module
+from itertools import count
+from pathlib import Path
+
+import pytest
+import runs
+from failing_disk import Disk, Trial
+from repetitions import one_of
+from test_known_sources import ALL, OPTIONS, project  # noqa: F401
+
+
+class Outage(Disk):
+    """The files that match a pattern can be opened `spared` times each, and then no more."""
+
+    def __init__(self, home: Path, pattern: str, spared: int):
+        super().__init__(home)
+        self.pattern = pattern
+        self.spared = spared
+        self.opened = []
+
+    def check(self, operation: str, path) -> None:
+        if operation == "open" and re.search(self.pattern, str(path)):
+            self.opened.append(str(path))
+            if self.opened.count(str(path)) > self.spared:
+                self.outage = str(path)
+                super().check(operation, path)
+
+
+def converting(project, val: int, result) -> Trial:  # noqa: F811
+    """A conversion may skip frames, so its exit code does not count."""
+    words = ["convert", project.source, project.out, *OPTIONS.get(project.system, [])]
+    words += ["--val", val] * (project.system != "mvdiff")
+    main = import_module(f"{project.system}.tools.data").main
+    return Trial(project.out.parent, [project.out], lambda: runs.call(main, *words), result)
+
+
+def assert_mended(trial: Trial, pattern: str) -> None:
+    """Whenever the outage begins, the next command gives the result of an undisturbed one."""
+    for spared in count():
+        trial.disturb(disk := Outage(trial.home, pattern, spared))
+        if disk.fault is None:
+            break
+        assert trial.harm() == "", f"after {spared} reads"
+    assert spared > 0
+
+
+def split_of(project) -> dict[str, list[str]]:  # noqa: F811
+    return {it: (project.out / f".{it}.txt").read_text().split() for it in ("train", "val")}
+
+
+@pytest.mark.expensive
+@pytest.mark.parametrize("system", one_of(ALL, "pi3"))
+def test_frames_after_a_damaged_one_are_fetched(project):  # noqa: F811
+    project.add("a", "b", count=5)
+    min((project.source / "a").rglob("0001.png")).write_bytes(b"")
+    names = lambda: (str(it.relative_to(project.out)) for it in project.out.rglob("*.*"))
+    samples = lambda: {it: True for it in names() if not it.startswith(".")}
+    trial = converting(project, 0, samples)
+    assert len(trial.expected) >= 6
+    labels = "png" if project.system in ("lbm", "mvdiff") else "npy"
+    assert_mended(trial, rf"/in/.*/0004\.{labels}$")
+
+
+@pytest.mark.parametrize("system", ["pi3"])
+def test_a_damaged_frame_alone_does_not_repeat_the_conversion(project):  # noqa: F811
+    project.add("a")
+    (project.source / "a/color/0001.png").write_bytes(b"")
+    trial = converting(project, 0, dict)
+    identities = lambda: {it: it.stat().st_ino for it in (project.out / "a/color").iterdir()}
+    before = identities()
+    trial.run(trial.command)
+    assert len(before) == 3 and identities() == before and "0001" in trial.output
+
+
+@pytest.mark.expensive
+@pytest.mark.parametrize("system", ["moge"])
+@pytest.mark.parametrize("frames", one_of(["567", "6"], "567"))
+def test_the_frames_that_val_reserves_are_held_out(frames, project):  # noqa: F811
+    project.add("a", count=8)
+    trial = converting(project, 3, lambda: split_of(project))
+    assert trial.expected["val"] == ["a/0005", "a/0006", "a/0007"]
+    assert_mended(trial, rf"/in/a/depth/000[{frames}]")
+
+
+@pytest.mark.expensive
+@pytest.mark.parametrize("system", ["moge"])
+def test_a_scene_that_is_added_during_an_outage_stays_on_one_side(project):  # noqa: F811
+    project.add("a", "b")
+    converting(project, 3, dict)
+    project.add("c")
+    trial = converting(project, 3, lambda: split_of(project))
+    assert trial.expected["val"] == [f"b/000{i}" for i in range(4)]
+    assert_mended(trial, r"/in/c/depth/0003")
