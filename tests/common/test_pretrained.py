@@ -99,7 +99,7 @@ def test_views_repeat(tmp_path_factory):
 
 
 def test_the_small_network_where_there_is_no_hub(tmp_path, monkeypatch, capsys):
-    def refuse(name):
+    def refuse(name, **_):
         raise OSError(f"no connection to {name}\nat all")
 
     assert pretrained.included(tmp_path) == "small"
@@ -108,5 +108,5 @@ def test_the_small_network_where_there_is_no_hub(tmp_path, monkeypatch, capsys):
     assert pretrained.included(tmp_path) == "small"
     (line,) = capsys.readouterr().out.splitlines()
     assert line.endswith("no connection to facebook/dinov2-small")
-    monkeypatch.setattr(pretrained.hub, "download", str)
+    monkeypatch.setattr(pretrained.hub, "download", lambda name, **_: name)
     assert pretrained.included(tmp_path) == "base"

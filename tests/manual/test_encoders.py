@@ -72,7 +72,7 @@ def test_a_run_resumes_infers_and_evaluates(
         first = write_dinov2(source).embeddings.patch_embeddings.projection.weight
     asked = []
 
-    def download(name, files=hub.FILES):
+    def download(name, files=hub.FILES, by_path=True):
         asked.append(name)
         path = source / ("config.json" if name.endswith("config.json") else files[0])
         if not path.exists():
