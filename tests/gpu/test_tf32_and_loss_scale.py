@@ -95,6 +95,13 @@ def test_the_stored_config_keeps_the_precision(option, expected, tmp_path, tmp_p
     assert stored.get("allow_tf32") == (expected[0] if option else None)
 
 
+@pytest.mark.expensive
+def test_the_stored_config_keeps_moges_official_fp32(tmp_path, tmp_path_factory):
+    """That option turns off `allow_tf32`, which is on by default in moge."""
+    data = tiny_data(tmp_path_factory, "moge")
+    assert switches_of_runs(tmp_path, data, "moge", "--precision fp32", "STORED") == [NOWHERE] * 2
+
+
 @pytest.mark.parametrize(
     ("words", "expected"),
     [
