@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 import runs
 from failing_disk import Disk, Trial
+from hypersim_scenes import write_scene
 from repetitions import one_of
 from test_known_sources import ALL, OPTIONS, project  # noqa: F401
 
@@ -94,3 +95,37 @@ def test_a_scene_that_is_added_during_an_outage_stays_on_one_side(project):  # n
     trial = converting(project, 3, lambda: split_of(project))
     assert trial.expected["val"] == [f"b/000{i}" for i in range(4)]
     assert_mended(trial, r"/in/c/depth/0003")
+
+
+@pytest.mark.expensive
+@pytest.mark.parametrize("system", ["moge"])
+@pytest.mark.parametrize("frames", one_of(["567", "6"], "6"))
+def test_val_reserves_the_frames_of_a_public_layout_too(frames, project):  # noqa: F811
+    write_scene(project.source, count=8)
+    trial = converting(project, 3, lambda: split_of(project))
+    assert trial.expected["val"] == [f"ai_001_001/cam_00/00000{i}" for i in (5, 6, 7)]
+    assert_mended(trial, rf"/in/.*/frame\.000[{frames}]\.depth")
+
+
+@pytest.mark.expensive
+@pytest.mark.parametrize("system", ["moge"])
+@pytest.mark.parametrize("added", one_of(["0", "c"], "c"))
+def test_reserved_frames_are_held_out_although_a_scene_was_added(added, project):  # noqa: F811
+    project.add("a", count=8)
+    trial = converting(project, 3, dict)
+    trial.disturb(Outage(trial.home, r"/in/a/depth/0006", 0))
+    project.add(added, count=6)
+    assert trial.run(trial.command) == ""
+    assert split_of(project)["val"] == ["a/0005", "a/0006", "a/0007"]
+
+
+@pytest.mark.expensive
+@pytest.mark.parametrize("system", ["moge"])
+def test_a_shortened_val_is_not_filled_from_an_added_scene(project):  # noqa: F811
+    project.add("a", count=8)
+    converting(project, 3, dict)
+    (project.out / ".val.txt").write_text("a/0006\na/0007\n")
+    project.add("c", count=6)
+    trial = converting(project, 3, lambda: split_of(project))
+    assert trial.expected["val"] == ["a/0006", "a/0007"]
+    assert_mended(trial, r"/in/c/depth/000[45]")
