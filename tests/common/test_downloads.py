@@ -106,7 +106,7 @@ class Handler(BaseHTTPRequestHandler):
         if self.command in server.refusals:
             status, headers = server.refusals[self.command]
         elif content is None:
-            status = 404
+            status = server.status_of_absent
             headers = {} if server.is_mirror else headers | {"X-Error-Code": "EntryNotFound"}
         else:
             headers["ETag"] = f'"{hashlib.sha256(content).hexdigest()}"'
@@ -129,6 +129,7 @@ class Hub(HTTPServer):
         self.files = dict(FILES)
         self.refusals = {}  # {method: (status, headers)}
         self.is_mirror = False
+        self.status_of_absent = 404
         self.on_request = lambda: None
 
     def direct_client_to(self, port: int) -> None:
@@ -281,6 +282,15 @@ def test_after_the_plain_404_of_a_mirror_the_next_file_is_tried(loader, server):
         assert "PyTorch" in failure(loader)
     else:
         assert load(loader).equal(WEIGHT)
+
+
+def test_plain_tries_the_next_file_of_a_mirror_that_denies_absent_ones(server):
+    """As a bucket does that may not be listed."""
+    server.is_mirror = True
+    server.status_of_absent = 403
+    server.files["owner/name"] = {"second.safetensors": CONTENT}
+    path = plain.find_file("owner/name", ["first.safetensors", "second.safetensors"])
+    assert path.read_bytes() == CONTENT
 
 
 @every_loader
