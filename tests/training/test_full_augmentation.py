@@ -413,6 +413,18 @@ def test_a_sample_that_falls_back_is_usable_and_reported_once(name, tmp_path):
         assert (batch["depth"] > 0).float().mean() > 0.9
 
 
+def test_a_clip_whose_points_no_crop_shows_falls_back(tmp_path):
+    """The crops are centred on the mean of the points, which is far from each of them."""
+    write_clip(tmp_path / "a", shape=(256, 64), points=2)
+    coords = np.float32([[[32, 40]] * 3, [[32, 216]] * 3])
+    np.save(tmp_path / "a/a.npy", {"coords": coords, "visibility": np.zeros((2, 3), bool)})
+    samples = PLAIN["lbm"].Samples(tmp_path, (32, 64), 3, 24, "full")
+    samples.whole_frame = True  # as in a fine-tuning
+    with pytest.warns(UserWarning, match="simple augmentation"):
+        found = [samples.load(0, default_rng(seed))["valid"].any() for seed in range(8)]
+    assert all(found)
+
+
 @expensive
 @pytest.mark.parametrize("name", [pytest.param("lbm", marks=pytest.mark.slow), "moge", "pi3"])
 def test_two_workers_report_the_fall_back_once(name, tmp_path):
