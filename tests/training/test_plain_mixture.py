@@ -2,6 +2,8 @@
 
 import re
 import shutil
+import subprocess
+import sys
 from collections import Counter
 
 import numpy as np
@@ -13,10 +15,14 @@ from test_plain import PLAIN, generated, losses, train
 SYSTEMS = ("lbm", "stereo", "moge", "pi3")
 
 
-def mixture_of(system: str) -> type:
+def example_for(system: str) -> str:
     code = re.findall(r"```python\n(.*?)```", (ROOT / "docs" / "copying.md").read_text(), re.S)[2]
+    return code.replace("from stereo import", f"from {system} import")
+
+
+def mixture_of(system: str) -> type:
     names = {"__name__": "example"}
-    exec(code.replace("from stereo import", f"from {system} import"), names)
+    exec(example_for(system), names)
     return names["Mixture"]
 
 
@@ -47,3 +53,15 @@ def test_it_trains_with_the_full_augmentation_and_resumes(system, listing, tmp_p
     words = listing, tmp_path / "out", "--tiny", "--full_augmentation", "--steps"
     found = losses(train(system, *words, 1).output) + losses(train(system, *words, 2).output)
     assert len(found) == 2 and all(0 < loss < np.inf for loss in found)
+
+
+@pytest.mark.expensive
+@pytest.mark.parametrize("system", ["moge"])
+def test_it_trains_with_workers_that_are_not_forked(system, listing, tmp_path):
+    """As on macOS and Windows, and from Python 3.14 on: the samples are pickled."""
+    start = f"import multiprocessing, sys; sys.path.append({str(ROOT)!r})\n"
+    main = "multiprocessing.set_start_method('spawn'); plain.TINY['workers'] = 1; plain.main()"
+    (tmp_path / "mix.py").write_text(start + example_for(system).replace("plain.main()", main))
+    words = sys.executable, tmp_path / "mix.py", listing, tmp_path / "out", "--tiny", "--steps", "1"
+    done = subprocess.run(words, capture_output=True, text=True, check=False)
+    assert done.returncode == 0 and len(losses(done.stdout)) == 1, done.stderr
