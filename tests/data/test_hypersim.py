@@ -218,6 +218,40 @@ def test_scenes_that_pi3_cannot_crop_are_counted_and_moge_keeps_them(root):
     assert "2 sequences" in error_of(check("pi3", root, code=2))
 
 
+@expensive
+@pytest.mark.parametrize("place", one_of([A, "mine"], A))
+def test_a_users_own_conversion_inside_the_download_is_still_read(place, root):
+    """Before 0.20, that was the only way to use the data set."""
+    write_scene(root, A)
+    write_scene(root, B)
+    reader = find_reader(root)
+    for part in ("color", "depth", "pose"):
+        (root / place / part).mkdir(parents=True)
+    for number in reader.numbers(0):
+        image, depth, K, pose, *_ = reader.read(0, number)
+        cv2.imwrite(str(root / place / f"color/{number}.png"), image)
+        np.save(root / place / f"depth/{number}.npy", depth)
+        np.savetxt(root / place / f"pose/{number}.txt", pose)
+    np.savetxt(root / place / "intrinsics.txt", K)
+    assert list(frames_of(find_reader(root))) == [place]
+    assert scenes_of(open_reader("hypersim", root)) == [A, B]
+    (root / SPLIT).unlink()
+    assert "folder train: 1 sequence" in tool("pi3", "index", root)
+    convert(root)
+    assert converted(root) == [f"{place}/0", f"{place}/1"]
+
+
+@expensive
+def test_moge_warns_of_a_room_in_both_splits(root):
+    write_scene(root, A)
+    write_scene(root, B)
+    for folder in (PREVIEW, GEOMETRY, "_detail/cam_00"):
+        shutil.copytree(root / B / folder, root / B / folder.replace("cam_00", "cam_01"))
+    splitting = lambda val: tool("moge", "convert", root, root.with_name(f"{val}"), "--val", val)
+    assert f"one recording ({B})" in splitting(2)
+    assert "one recording" not in splitting(4)
+
+
 # ------------------------------------------------------------------------------ downloads
 
 PAGE = '<!DOCTYPE html>\n<html lang="en">\n<head><title>ml-hypersim, "main"</title></head>\n</html>'
