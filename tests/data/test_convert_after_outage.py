@@ -1,16 +1,18 @@
 """The source disk fails in the middle of a conversion, and the command is run again."""
 
 import re
+import shutil
 from importlib import import_module
 from itertools import count
 from pathlib import Path
 
+import numpy as np
 import pytest
 import runs
 from failing_disk import Disk, Trial
-from hypersim_scenes import write_scene
+from hypersim_scenes import distance_file, write_array, write_scene
 from repetitions import one_of
-from test_known_sources import ALL, OPTIONS, project  # noqa: F401
+from test_known_sources import ALL, OPTIONS, project, write_source  # noqa: F401
 
 
 class Outage(Disk):
@@ -129,3 +131,28 @@ def test_a_shortened_val_is_not_filled_from_an_added_scene(project):  # noqa: F8
     trial = converting(project, 3, lambda: split_of(project))
     assert trial.expected["val"] == ["a/0006", "a/0007"]
     assert_mended(trial, r"/in/c/depth/000[45]")
+
+
+@pytest.mark.expensive
+@pytest.mark.parametrize("system", ["moge"])
+@pytest.mark.parametrize(("name", "count"), one_of([("c", 6), ("a", 12)], ("c", 6)))
+def test_frames_stay_reserved_while_the_source_grows(name, count, project):  # noqa: F811
+    project.add("a", count=8)
+    trial = converting(project, 3, dict)
+    outage = Outage(trial.home, r"/in/a/depth/0006", 0)
+    trial.disturb(outage)
+    write_source("moge", trial.home / "more" / name, count)
+    shutil.copytree(trial.home / "more", project.source, dirs_exist_ok=True)
+    assert trial.run(trial.command, outage) == "" and trial.run(trial.command) == ""
+    assert split_of(project)["val"] == ["a/0005", "a/0006", "a/0007"]
+
+
+@pytest.mark.expensive
+@pytest.mark.parametrize("system", ["moge"])
+def test_frames_without_depth_are_not_reserved(project):  # noqa: F811
+    write_scene(project.source, count=8)
+    for number in (5, 6, 7):
+        write_array(project.source / "ai_001_001" / distance_file(number), np.zeros((48, 64)))
+    trial = converting(project, 3, lambda: split_of(project))
+    assert trial.expected["val"] == [f"ai_001_001/cam_00/00000{i}" for i in (2, 3, 4)]
+    assert_mended(trial, r"/in/.*/frame\.0001\.depth")
