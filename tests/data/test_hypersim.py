@@ -3,6 +3,7 @@ official split, incomplete downloads, and data checks that trust a true camera.
 """
 
 import csv
+import errno
 import os
 import shutil
 import sys
@@ -19,6 +20,7 @@ from repetitions import one_of
 from scipy.spatial.transform import Rotation
 
 from common.files import storage
+from common.sets import folders, hypersim
 from moge.readers import read_instance
 from pi3.dataset import Mixture
 from pi3.formats import agreement
@@ -184,6 +186,15 @@ def test_a_packed_copy_reads_the_same(root, tmp_path):
     assert scenes_of(open_reader("hypersim", tmp_path / "packed", "test")) == [B]
 
 
+@expensive
+def test_moge_converts_a_packed_copy(root, tmp_path):
+    write_scene(tmp_path / "download")
+    storage.pack(tmp_path / "download", root)
+    convert(root)
+    image = (tmp_path / "out" / converted(root)[0] / "image.jpg").read_bytes()
+    assert image == (tmp_path / "download" / A / image_file(0)).read_bytes()
+
+
 # ------------------------------------------------------------------------------ which scenes
 
 
@@ -236,9 +247,31 @@ def test_a_users_own_conversion_inside_the_download_is_still_read(place, root):
     assert list(frames_of(find_reader(root))) == [place]
     assert scenes_of(open_reader("hypersim", root)) == [A, B]
     (root / SPLIT).unlink()
-    assert "folder train: 1 sequence" in tool("pi3", "index", root)
+    storage.tell_once.cache_clear()
+    output = tool("pi3", "index", root)
+    assert "folder train: 1 sequence" in output and f"such as {root / place}" in output
     convert(root)
     assert converted(root) == [f"{place}/0", f"{place}/1"]
+
+
+@pytest.mark.parametrize("stray", one_of([f"{A}/images/a.jpg", "images/a.jpg", f"{A}/rgb/a.txt"]))
+def test_a_stray_file_does_not_hide_the_download(stray, root):
+    write_scene(root)
+    (root / stray).parent.mkdir(exist_ok=True)
+    shutil.copy(root / A / image_file(0), root / stray)
+    assert scenes_of(find_reader(root)) == [A]
+
+
+def test_a_folder_of_another_user_does_not_stop_the_detection(root, monkeypatch):
+    def list_pairs(folder):
+        if folder.name == "private":
+            raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), str(folder))
+        return folders.list_pairs(folder)
+
+    write_scene(root)
+    (root / "private").mkdir()
+    monkeypatch.setattr(hypersim, "list_pairs", list_pairs)
+    assert scenes_of(find_reader(root)) == [A]
 
 
 @expensive
@@ -247,9 +280,15 @@ def test_moge_warns_of_a_room_in_both_splits(root):
     write_scene(root, B)
     for folder in (PREVIEW, GEOMETRY, "_detail/cam_00"):
         shutil.copytree(root / B / folder, root / B / folder.replace("cam_00", "cam_01"))
-    splitting = lambda val: tool("moge", "convert", root, root.with_name(f"{val}"), "--val", val)
+
+    def splitting(val: int, code: int = 0) -> str:
+        return tool("moge", "convert", root, root.with_name(f"{val}"), "--val", val, code=code)
+
     assert f"one recording ({B})" in splitting(2)
     assert "one recording" not in splitting(4)
+    for number in range(2):  # a sequence that fails is on neither side
+        (root / B / distance_file(number).replace("cam_00", "cam_01")).write_bytes(b"")
+    assert "one recording" not in splitting(0, code=1)
 
 
 # ------------------------------------------------------------------------------ downloads
