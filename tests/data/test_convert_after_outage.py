@@ -5,6 +5,7 @@ import shutil
 from importlib import import_module
 from itertools import count
 from pathlib import Path
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -13,6 +14,8 @@ from failing_disk import Disk, Trial
 from hypersim_scenes import distance_file, write_array, write_scene
 from repetitions import one_of
 from test_known_sources import ALL, OPTIONS, project, write_source  # noqa: F401
+
+from moge.tools import _lists
 
 
 class Outage(Disk):
@@ -156,3 +159,27 @@ def test_frames_without_depth_are_not_reserved(project):  # noqa: F811
     trial = converting(project, 3, lambda: split_of(project))
     assert trial.expected["val"] == [f"ai_001_001/cam_00/00000{i}" for i in (2, 3, 4)]
     assert_mended(trial, r"/in/.*/frame\.0001\.depth")
+
+
+@pytest.mark.expensive
+@pytest.mark.parametrize("system", ["moge"])
+def test_frames_stay_reserved_if_the_next_conversion_ends_early(project):  # noqa: F811
+    project.add("a", count=8)
+    trial = converting(project, 3, lambda: split_of(project))
+    trial.disturb(Outage(trial.home, r"/in/a/depth/0006", 0))
+    with mock.patch.object(_lists, "split_sources", side_effect=RuntimeError("killed")):
+        assert "killed" in trial.run(trial.command)
+    assert trial.harm() == ""
+
+
+@pytest.mark.expensive
+@pytest.mark.parametrize("system", ["moge"])
+@pytest.mark.parametrize("option", one_of(["--overwrite", "--stride 2"], "--overwrite"))
+def test_a_held_out_frame_that_one_conversion_lacks_stays_held_out(option, project):  # noqa: F811
+    project.add("a", count=8)
+    trial = converting(project, 3, lambda: split_of(project))
+    words = "convert", project.source, project.out, "--val", 3, *option.split()
+    command = lambda: runs.call(import_module("moge.tools.data").main, *words)
+    assert trial.run(command, Outage(trial.home, r"/in/a/depth/0007", 0)) == ""
+    assert "a/0007" not in split_of(project)["val"]
+    assert trial.harm() == ""
