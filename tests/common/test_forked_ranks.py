@@ -1,4 +1,4 @@
-"""tests/forks.py, which starts the ranks of the other tests."""
+"""tests/support/forks.py, which starts the ranks of the other tests."""
 
 import time
 

@@ -238,7 +238,7 @@ def test_refine_takes_the_forms_that_infer_takes(name, monkeypatch):
 
 @pytest.mark.slow
 def test_refine_takes_tensors_on_a_gpu(tmp_path):
-    folders = [ROOT, ROOT / "tests", ROOT / "tests/inference"]
+    folders = [ROOT, ROOT / "tests/support", ROOT / "tests/inference"]
     program = f"import sys; sys.path += {list(map(str, folders))}\n"
     program += "from test_api_inputs import REFINED, check_forms\n"
     program += "for name in REFINED: check_forms(name, 'cuda')\n"

@@ -85,7 +85,7 @@ def test_contract(device, rule, name):
     if device == "cpu":
         RULES[rule](Subject(name, "cpu"))
     else:
-        run("tests/contract.py", name, rule, gpu=device)
+        run("tests/support/contract.py", name, rule, gpu=device)
 
 
 def test_moge_takes_a_field_of_view_for_each_image():

@@ -12,7 +12,7 @@ from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
-sys.path[:1] = [str(ROOT), str(HERE.parent)]
+sys.path[:1] = [str(ROOT), str(HERE.parent / "support")]
 
 from runs import metrics
 from systems import SYSTEMS

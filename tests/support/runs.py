@@ -20,7 +20,7 @@ from pathlib import Path
 import forks
 import torch
 
-ROOT = Path(__file__).resolve().parents[1]
+ROOT = Path(__file__).resolve().parents[2]
 ENV = {
     key: value
     for key, value in os.environ.items()

@@ -1,6 +1,6 @@
 """The rules of docs/python.md, "Inside your own program", as checks of one network on one device.
 
-python tests/pretended_gpu.py tests/contract.py NETWORK RULE...
+python tests/pretended_gpu.py tests/support/contract.py NETWORK RULE...
 
 Beyond what that page says:
 - `infer` takes arrays with any strides, and in lbm and pi3 iterators of images. A suspicious value
@@ -22,7 +22,7 @@ from functools import cache
 from importlib import import_module
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[1]
+ROOT = Path(__file__).resolve().parents[2]
 sys.path += [str(ROOT), str(ROOT / "tests" / "moge"), str(ROOT / "tests" / "pi3")]
 
 import cv2

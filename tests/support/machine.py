@@ -10,7 +10,7 @@ from pathlib import Path
 
 from common.runtime import memory
 
-ROOT = Path(__file__).resolve().parents[1]
+ROOT = Path(__file__).resolve().parents[2]
 MOST_PROCESSES = 8
 BYTES_PER_PROCESS = 4 * 2**30  # a test process with its children; one alone has peaked at 2.7 GB
 

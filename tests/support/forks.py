@@ -27,11 +27,14 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+HERE = Path(__file__).resolve().parent
+TESTS = HERE.parent
+ROOT = TESTS.parent
+sys.path.append(str(TESTS))
+
 import deprecations
 import pretended_gpu
 
-TESTS = Path(__file__).resolve().parent
-ROOT = TESTS.parent
 PRELOAD = [
     "torch",
     "torchvision",
@@ -216,7 +219,7 @@ def script(words: list[str], faults: dict) -> None:
     more = [path for path in os.environ.get("PYTHONPATH", "").split(os.pathsep) if path]
     if not (place.is_relative_to(ROOT) or str(ROOT) in more):  # it may have a copy of the project
         forget_the_project()
-    own = ("", str(ROOT), str(TESTS))
+    own = ("", str(ROOT), str(TESTS), str(HERE))
     sys.path[:] = [str(place), *more, *(path for path in sys.path if path not in own)]
     if words[0] == "-m":
         sys.argv = words[1:]
@@ -346,7 +349,7 @@ def connect(gpu: str | None = None) -> socket.socket:
                 start_new_session=True,
             )
             while not Path(address).exists():
-                assert server.poll() is None, "no server: `python tests/forks.py` shows why"
+                assert server.poll() is None, "no server: `python tests/support/forks.py` shows why"
                 time.sleep(0.05)
         connection.connect(address)
     return connection
