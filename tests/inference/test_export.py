@@ -387,46 +387,38 @@ def test_pi3_crops_images_to_a_file_of_fixed_size(width, tmp_path, monkeypatch, 
     np.testing.assert_allclose(run_python("pi3")["focal"], 70, rtol=1e-5)
 
 
-class Poses(nn.Module):
-    def forward(self, x: torch.Tensor) -> dict[str, torch.Tensor]:
-        return {"y": module("pi3.nets.geometry").make_poses(x[:, :3, :3], x[:, :3, 3])}
-
-
-@pytest.mark.expensive
-def test_poses_export_without_scatter(tmp_path):
-    poses = torch.rand(5, 4, 4)
-    poses[:, 3] = torch.tensor([0, 0, 0, 1])
-    checks = [({"x": poses[:2]}, {"y": poses[:2]})]
-    free, limits = {"x": {0: "views"}}, {"y": (0, 0)}
-    exporting.export(tmp_path / "x.onnx", Poses(), {"x": poses}, free, checks, limits, {})
-    assert_portable(tmp_path / "x.onnx")
-
-
-class RotaryBlock(nn.Module):
-    """Images (B, 3, H, W) of any size -> tokens that know their places as Pi3's do."""
+class PartsOfPi3(nn.Module):
+    """Images (B, 3, H, W) of any size -> tokens that know their places; poses, taken apart and
+    put together again.
+    """
 
     def __init__(self, network):
         super().__init__()
         self.network = network
 
-    def forward(self, images: torch.Tensor) -> dict[str, torch.Tensor]:
+    def forward(self, images: torch.Tensor, poses: torch.Tensor) -> dict[str, torch.Tensor]:
         height, width = images.shape[-2] // 14, images.shape[-1] // 14
         places = self.network.encoder.interpolate_pos_embed(height, width)[:, 1:]
         rope = [table[-height * width :] for table in self.network.rope(height, width, 12)]
         colors = images.mean((1, 2, 3))[:, None, None]
-        return {"tokens": self.network.decoder[0](places + colors, rope)}
+        joined = module("pi3.nets.geometry").make_poses(poses[:, :3, :3], poses[:, :3, 3])
+        return {"tokens": self.network.decoder[0](places + colors, rope), "joined": joined}
 
 
 @pytest.mark.expensive
-def test_rotary_positions_as_a_file(tmp_path):
-    """The part of Pi3 that the file of a MoGe does not show."""
+def test_rotary_positions_and_poses_as_a_file(tmp_path):
+    """The parts of Pi3 that the file of a MoGe does not show. Poses need no scatter."""
     torch.manual_seed(0)
-    network = RotaryBlock(module("pi3.model").Pi3(**PI3).eval().requires_grad_(False))
-    images, others = torch.rand(2, 3, 56, 42), torch.rand(3, 3, 28, 70)
-    free = {"images": {0: "batch", 2: "height", 3: "width"}}
-    checks = [({"images": others}, network(others))]
-    limits = {"tokens": (1e-4, 1e-4)}
-    exporting.export(tmp_path / "x.onnx", network, {"images": images}, free, checks, limits, {})
+    network = PartsOfPi3(module("pi3.model").Pi3(**PI3).eval().requires_grad_(False))
+    poses = torch.rand(5, 4, 4)
+    poses[:, 3] = torch.tensor([0, 0, 0, 1])
+    traced = {"images": torch.rand(2, 3, 56, 42), "poses": poses}
+    others = {"images": torch.rand(3, 3, 28, 70), "poses": poses[:2]}
+    free = {"images": {0: "batch", 2: "height", 3: "width"}, "poses": {0: "views"}}
+    checks = [(others, network(**others) | {"joined": poses[:2]})]
+    limits = {"tokens": (1e-4, 1e-4), "joined": (0, 0)}
+    exporting.export(tmp_path / "x.onnx", network, traced, free, checks, limits, {})
+    assert_portable(tmp_path / "x.onnx")
 
 
 @repetition  # of test_moge_v1, with another network
@@ -544,20 +536,13 @@ def write(graph: nn.Module, path) -> None:
 
 
 @pytest.mark.expensive
-def test_a_file_that_differs_is_removed(tmp_path):
-    with pytest.raises(SystemExit, match=r"y differs from PyTorch by up to 1.0e") as end:
-        write(Traced(), tmp_path / "out" / "x.onnx")
-    assert isinstance(end.value.code, str)  # printed, with exit code 1
-    assert not list((tmp_path / "out").iterdir())
-
-
-@pytest.mark.expensive
-def test_a_file_that_differs_does_not_replace_an_earlier_one(tmp_path):
+def test_a_file_that_differs_is_removed_and_replaces_no_earlier_one(tmp_path):
     earlier = {"x.onnx": b"with weights in x.onnx.data", "x.onnx.data": b"weights"}
     for name, content in earlier.items():
         (tmp_path / name).write_bytes(content)
-    with pytest.raises(SystemExit, match=r"x\.onnx was not written"):
+    with pytest.raises(SystemExit, match=r"x\.onnx was not written") as end:
         write(Traced(), tmp_path / "x.onnx")
+    assert re.search(r"y differs from PyTorch by up to 1.0e", end.value.code)  # so it is printed
     assert {path.name: path.read_bytes() for path in tmp_path.iterdir()} == earlier
 
 
@@ -579,7 +564,7 @@ class Weighted(nn.Module):
 
 @pytest.mark.expensive
 def test_a_second_file_of_weights_is_named_and_needed(tmp_path, monkeypatch, capsys):
-    path, weights = tmp_path / "x.onnx", tmp_path / "x.onnx.data"
+    path, weights = tmp_path / "out/x.onnx", tmp_path / "out/x.onnx.data"
     with monkeypatch.context() as patch:  # as PyTorch does above 1.5 GiB
         save = partialmethod(torch.onnx.ONNXProgram.save, external_data=True)
         patch.setattr(torch.onnx.ONNXProgram, "save", save)

@@ -10,7 +10,7 @@ import pytest
 import torch
 from invariances import Change
 from PIL import Image
-from repetitions import one_of
+from repetitions import long_only, one_of
 from runs import script
 from scipy.spatial.transform import Rotation
 
@@ -31,6 +31,7 @@ CHANGES = {
     for name in ("unchanged", "unit_0.001", "unit_1000", "portrait", "off_centre", "fx_not_fy")
 }
 CHANGES |= {"zoom": Change(zoom=1.6), "tripod": Change(travel=0.0)}
+FILMS = [*(name for name in CHANGES if name != "unchanged"), "mixed"]
 VIEWS = 4
 PIXELS = 12_000
 
@@ -98,7 +99,7 @@ def rotation_error(found: dict[str, np.ndarray], truth: dict[str, np.ndarray]) -
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("name", one_of([*CHANGES, "mixed"], "mixed"))
+@pytest.mark.parametrize("name", FILMS)
 def test_refinement_returns_an_exact_prediction(name):
     frames = film(name)
     truth, K = exact(frames)
@@ -192,18 +193,13 @@ def pan_across_a_wall() -> list[invariances.View]:
 
 
 @pytest.mark.expensive
-def test_a_pan_across_a_wall_stays_exact():
+def test_a_pan_across_a_wall_stays_exact_and_its_depth_is_not_bent():
     frames = pan_across_a_wall()
     truth, K = exact(frames)
     found = refine([frame.image for frame in frames], truth)
     assert point_error(found, truth) < 0.005
     np.testing.assert_allclose(found["intrinsics"], K, rtol=0.005)
 
-
-@pytest.mark.expensive
-def test_depth_is_not_bent_without_parallax():
-    frames = pan_across_a_wall()
-    truth, K = exact(frames)
     found = refine([frame.image for frame in frames], rough(truth, K))
     factors = found["local_points"][..., 2] / truth["local_points"][..., 2]
     assert np.log(factors).std((1, 2)).max() < 0.002
@@ -293,7 +289,7 @@ def check_results(folder, frames, tolerance: float) -> tuple[dict[str, np.ndarra
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("name", one_of([*CHANGES, "mixed"], "zoom"))
+@pytest.mark.parametrize("name", FILMS)
 def test_result_files_give_the_exact_points(name, tmp_path, monkeypatch, capsys):
     frames = film(name)
     truth, _ = exact(frames)
@@ -305,7 +301,7 @@ def test_result_files_give_the_exact_points(name, tmp_path, monkeypatch, capsys)
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("name", one_of(["off_centre", "fx_not_fy", "mixed"], "mixed"))
+@pytest.mark.parametrize("name", ["fx_not_fy", *long_only("off_centre", "mixed")])
 def test_refined_result_files_agree(name, tmp_path, monkeypatch):
     frames = film(name)
     truth, _ = exact(frames)

@@ -100,8 +100,7 @@ def check_message(said: str, name: str = NAMES[1]) -> None:
 
 def case(system, *options, **how):
     words = [system, *options, *(f"{key}={value}" for key, value in how.items())]
-    marks = [pytest.mark.expensive] * (system == "pi3" and "--refine" in options)
-    return pytest.param(system, options, how, marks=marks, id=" ".join(map(str, words)))
+    return pytest.param(system, options, how, id=" ".join(map(str, words)))
 
 
 # ------------------------------------------------------------------------------ failures
@@ -111,7 +110,6 @@ def case(system, *options, **how):
 @pytest.mark.parametrize(
     ("system", "options", "how"),
     [
-        case("stereo", "--refine"),
         case("stereo", "--no-refine", part="specks", value=math.inf),
         case("stereo", "--refine", part="half", value=-math.inf),
         case("moge"),
@@ -162,9 +160,8 @@ def test_earlier_results_are_kept(system, infer, networks, tmp_path):
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("chunk", one_of([0, 1], 1))
-def test_pi3_names_a_chunk_that_fails_and_does_not_blame_the_overlap(chunk, infer, networks):
-    networks.fail(chunk)
+def test_pi3_names_a_first_chunk_that_fails_and_does_not_blame_the_overlap(infer, networks):
+    networks.fail(0)
     said = infer("pi3", "--chunk", 4, "--overlap", 2, fails=True)
     check_message(said)
     assert "--overlap" not in said
@@ -276,7 +273,9 @@ def test_pi3_keeps_the_chunks_before_the_failure(infer, networks, tmp_path):
     video = make_video(tmp_path / f"{NAMES[1]}.mp4", frames(6))
     options = ("--interval", 1, "--chunk", 4, "--overlap", 2, "--no-refine")
     networks.fail(1)
-    check_message(infer("pi3", *options, inputs=[video], fails=True))
+    said = infer("pi3", *options, inputs=[video], fails=True)
+    check_message(said)
+    assert "--overlap" not in said
     cameras = np.load(tmp_path / "out/cameras.npz")
     assert np.isfinite(cameras["camera_to_world"]).all((1, 2)).sum() == 4
 

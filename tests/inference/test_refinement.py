@@ -6,7 +6,7 @@ from dataclasses import asdict
 import numpy as np
 import pytest
 import torch
-from repetitions import one_of, repetition
+from repetitions import long_only
 from runs import checkpoint, once, run, script
 from systems import SYSTEMS, tiny_data
 
@@ -39,7 +39,7 @@ def compared(tmp_path) -> dict:
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("name", one_of(HARMFUL, "stereo"))
+@pytest.mark.parametrize("name", HARMFUL)
 def test_a_harmful_refinement_is_turned_off(name, words, tmp_path, monkeypatch):
     monkeypatch.setattr(*HARMFUL[name])
     first = script(*words)
@@ -49,20 +49,20 @@ def test_a_harmful_refinement_is_turned_off(name, words, tmp_path, monkeypatch):
     assert table(first) and table(script(*words)) == table(first)
 
 
-@pytest.mark.parametrize("name", ["stereo"])
-@repetition  # of the test of 0.12's comparison, with an older version
+@pytest.mark.expensive
+@pytest.mark.parametrize("name", ["lbm"])
 def test_a_run_of_0_10_keeps_refining(name, words, tmp_path, monkeypatch):
     monkeypatch.setattr(*HARMFUL[name])
     with monkeypatch.context() as patch:
-        patch.setattr("stereo.training.refinement_ablation.refinement_of", lambda *_: None)
+        patch.setattr("lbm.training.refinement_ablation.refinement_of", lambda *_: None)
         script(*words)
     script(*words, "max_steps=3")
     assert read_weights(tmp_path / "run")[1]["inference"]["refine"] is True
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("name", one_of(["lbm", "stereo", "pi3"], "pi3"))
-@pytest.mark.parametrize("place", [pytest.param("ranks", marks=pytest.mark.slow), "gpu"])
+@pytest.mark.parametrize("name", ["stereo", "pi3", *long_only("lbm")])
+@pytest.mark.parametrize("place", ["gpu", *long_only("ranks")])
 def test_the_choice_is_stored(name, place, words, tmp_path):
     if place == "gpu":
         run(*words, "amp=bf16", "compile=false", gpu="h100")
@@ -109,23 +109,23 @@ def test_identical_weights_are_evaluated_once(name, words, tmp_path, monkeypatch
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("name", ["stereo"])
+@pytest.mark.parametrize("name", ["lbm"])
 def test_a_comparison_of_0_12_is_made_again_and_keeps_its_choice(name, words, tmp_path):
     script(*words)
     path = tmp_path / "run/progress.json"
     progress = json.loads(path.read_text())
     today = progress["compared"] | {"refine": not progress["compared"]["refine"]}
     progress["compared"] = {key: today[key] for key in ("step", "samples", "best", "refine")}
-    progress["compared"]["before"] = {"alone": {"epe": 99.0}, "refined": {"epe": 99.0}}
+    progress["compared"]["before"] = {"alone": {"error": 99.0}, "refined": {"error": 99.0}}
     path.write_text(json.dumps(progress))
     script(*words)
     assert compared(tmp_path) == today
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("name", ["stereo"])
+@pytest.mark.parametrize("name", ["lbm"])
 def test_a_comparison_that_fails_leaves_the_validation_table(name, words, tmp_path, monkeypatch):
     monkeypatch.setattr(HARMFUL[name][0], None)
     _, warning, table = script(*words).partition("WARNING: could not finish the final eval")
-    assert warning and "unrefined (infer.py: refined)" in table and "EPE (px)" in table
+    assert warning and "unrefined (infer.py: refined)" in table and "median error (px)" in table
     assert read_weights(tmp_path / "run")[1]["inference"]["refine"] is True

@@ -11,6 +11,7 @@ import systems
 import test_plain
 import torch
 from fine_tunings import convert, fine_tune, inferred
+from repetitions import long_only
 from safetensors.torch import save_file
 from torch import nn
 
@@ -37,6 +38,8 @@ REPEATED = {
     "mvdiff": "--data.pred_type color --model.cd_attention_mid false --val.steps 3"
     " --val.guidance [2.0] --val.eta 0.5 --init_allow ['*joint_mid*']",
 }
+# Their adapters' base is a slight fine-tuning of `small`, without and with averaged weights
+ON_A_RUN = ("pi3", "mvdiff")
 OTHER_BASE, MERGED = "was trained on different base weights", "is already merged"
 HALVES = pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16], ids=str)
 
@@ -64,27 +67,28 @@ def assert_same(found: dict, wanted: dict) -> None:
         np.testing.assert_array_equal(found[key], wanted[key], key)
 
 
-@pytest.fixture(scope="module", params=systems.NAMES)
-def run(request, tmp_path_factory) -> SimpleNamespace:
-    """A LoRA run with options of its own. Its base is a slight fine-tuning of `small`."""
-    name = request.param
+@pytest.fixture
+def run(name, tmp_path_factory) -> SimpleNamespace:
+    """A LoRA run with options of its own."""
+    base_in = lambda folder: folder / "base" if name in ON_A_RUN else "small"
 
     def make(folder: Path) -> None:
-        fine_tune(
-            tmp_path_factory, name, folder / "base", *rates(name, 1e-4), "--validate_every", 0
-        )
+        if name in ON_A_RUN:
+            words = [*rates(name, 1e-4), "--validate_every", 0]
+            fine_tune(tmp_path_factory, name, folder / "base", *words)
         words = ["--lora", 2, *rates(name, 1e-2), *f"{INHERITED[name]} {REPEATED[name]}".split()]
-        fine_tune(tmp_path_factory, name, folder / "run", *words, init=folder / "base")
+        fine_tune(tmp_path_factory, name, folder / "run", *words, init=base_in(folder))
         round_factors(folder / "run")
         convert(name, folder / "run", folder / "adapter.safetensors", "--lora_only")
+        np.savez(folder / "results.npz", **inferred(name, folder / "run"))
 
     folder = runs.once(tmp_path_factory, f"adapted_{name}", make)
     return SimpleNamespace(
         name=name,
-        base=folder / "base",
+        base=base_in(folder),
         workspace=folder / "run",
         adapter=folder / "adapter.safetensors",
-        results=inferred(name, folder / "run"),
+        results=dict(np.load(folder / "results.npz")),
     )
 
 
@@ -92,12 +96,14 @@ def run(request, tmp_path_factory) -> SimpleNamespace:
 
 
 @pytest.mark.expensive
+@pytest.mark.parametrize("name", systems.NAMES)
 def test_a_converted_run_infers_the_same(run, tmp_path):
     convert(run.name, run.workspace, tmp_path)
     assert_same(inferred(run.name, tmp_path), run.results)
 
 
 @pytest.mark.expensive
+@pytest.mark.parametrize("name", systems.NAMES)
 def test_a_merged_adapter_infers_the_same(run, tmp_path):
     file = tmp_path / "merged.safetensors"
     convert(run.name, run.base, file, "--lora", run.adapter)
@@ -108,6 +114,7 @@ def test_a_merged_adapter_infers_the_same(run, tmp_path):
 
 
 @pytest.mark.expensive
+@pytest.mark.parametrize("name", systems.NAMES)
 def test_an_adapter_merged_into_the_official_layout_infers_the_same(run, tmp_path):
     convert(run.name, run.base, f"{tmp_path}/base/")
     convert(run.name, tmp_path / "base", f"{tmp_path}/merged/", "--lora", run.adapter)
@@ -115,6 +122,7 @@ def test_an_adapter_merged_into_the_official_layout_infers_the_same(run, tmp_pat
 
 
 @pytest.mark.expensive
+@pytest.mark.parametrize("name", ["lbm", "moge", "pi3", *long_only("stereo", "mvdiff")])
 def test_a_run_that_continues_without_learning_infers_the_same(run, tmp_path, tmp_path_factory):
     words = [*rates(run.name, 1e-30), *REPEATED[run.name].split()]
     fine_tune(tmp_path_factory, run.name, tmp_path, *words, init=run.workspace)
@@ -122,6 +130,7 @@ def test_a_run_that_continues_without_learning_infers_the_same(run, tmp_path, tm
 
 
 @pytest.mark.expensive
+@pytest.mark.parametrize("name", ["moge", "pi3", "mvdiff", *long_only("lbm", "stereo")])
 def test_each_file_of_plain_infers_the_same(run, tmp_path, tmp_path_factory):
     name, out = run.name, tmp_path / "out"
     source = run.base if name == "mvdiff" else run.workspace  # plain.py has both domains
@@ -155,6 +164,7 @@ def test_a_weak_adapter_is_not_rounded_away_in_16_bit_weights(tmp_path, tmp_path
 
 
 @pytest.mark.expensive
+@pytest.mark.parametrize("name", ON_A_RUN)
 def test_convert_refuses_another_base_and_a_second_merge(run, tmp_path):
     for source, fault in (("small", OTHER_BASE), (run.workspace, MERGED)):
         output = convert(run.name, source, tmp_path / "a.pt", "--lora", run.adapter, code=2)
@@ -163,6 +173,7 @@ def test_convert_refuses_another_base_and_a_second_merge(run, tmp_path):
 
 @pytest.mark.expensive
 @HALVES
+@pytest.mark.parametrize("name", ON_A_RUN)
 def test_an_adapter_merges_into_its_base_in_16_bits(run, dtype):
     base = rounded(read_weights(run.base)[0], dtype)
     factors, _ = read_tensors(run.adapter)

@@ -15,8 +15,9 @@ import pytest
 import test_plain
 import torch
 import yaml
+from fine_tunings import convert
 from huggingface_hub import ModelCard, constants
-from repetitions import one_of
+from repetitions import long_only, one_of
 from runs import ROOT, script
 from safetensors.torch import load_file, save_file
 from systems import NAMES, SYSTEMS, tiny_data
@@ -54,11 +55,8 @@ LOADING = {
     "pi3": 'Pi3.from_pretrained("OWNER/NAME")',
     "mvdiff": 'MVDiffusionImagePipeline.from_pretrained("OWNER/NAME")',
 }
+KERNELS = {LOOKUP_KERNEL: torch.zeros(1), PATCH_KERNEL: torch.zeros(384)}  # all that stereo needs
 UNET_CLASS = ["mvdiffusion.models.unet_mv2d_condition", "UNetMV2DConditionModel"]
-
-
-def convert(name: str, source, target, *words, code: int = 0) -> str:
-    return script(f"{name}/tools/convert.py", "-i", source, "-o", target, *words, code=code)
 
 
 def shared(name: str, source, folder: Path, *words) -> ModelCard:
@@ -166,7 +164,7 @@ def test_a_converted_file_is_found_in_its_folder_but_hides_no_run(name, file, tm
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("name", one_of(["stereo", "mvdiff"], "stereo"))
+@pytest.mark.parametrize("name", ["mvdiff", *long_only("stereo")])
 def test_only_an_unedited_card_is_replaced(name, tmp_path):
     path = tmp_path / "README.md"
     assert "`small`" in shared(name, "small", tmp_path).text
@@ -207,8 +205,7 @@ def test_a_folder_with_other_weights_is_refused(tmp_path):
     ],
 )
 def test_the_card_of_an_official_network_has_its_commands(name, config, tmp_path):
-    weights = {LOOKUP_KERNEL: torch.zeros(1), PATCH_KERNEL: torch.zeros(384)}  # stereo needs them
-    torch.save({"model": weights, "config": config}, tmp_path / "in.pt")
+    torch.save({"model": KERNELS, "config": config}, tmp_path / "in.pt")
     text = shared(name, tmp_path / "in.pt", tmp_path / "out").text
     assert LOADING[name] in text and "cannot load" not in text
 
@@ -374,8 +371,8 @@ def test_another_program_s_provenance_is_ignored(value, tmp_path):
 
 @pytest.mark.expensive
 def test_the_published_file_of_stereo_is_non_commercial(tmp_path):
-    weights, about = read_weights(ROOT / "stereo/small.safetensors")
-    torch.save({"model": weights, "global_step": 9, "epoch": 3}, tmp_path / "model_best_bp2.pth")
+    about = read_weights(ROOT / "stereo/small.safetensors")[1]
+    torch.save({"model": KERNELS, "global_step": 9, "epoch": 3}, tmp_path / "model_best_bp2.pth")
     (tmp_path / "cfg.yaml").write_text(yaml.safe_dump(about["config"]))
     data = shared("stereo", tmp_path / "model_best_bp2.pth", tmp_path / "out").data
     assert (data.license, data.license_name) == ("other", "non-commercial-research")
@@ -457,8 +454,10 @@ def test_paths_that_other_trainers_recorded_are_dropped(tmp_path):
 
 @pytest.fixture
 def theirs(tmp_path) -> Path:
-    """The folder of weights that descend from `small`, which is under MIT."""
+    """The folder of weights that descend from `small`, which is under MIT, cut to one tensor."""
     convert("lbm", "small", f"{tmp_path}/theirs/")
+    file = tmp_path / "theirs/lbm.pt"
+    torch.save(torch.load(file, weights_only=True) | {"model": {"a": torch.ones(1)}}, file)
     return tmp_path / "theirs"
 
 
@@ -576,20 +575,20 @@ def test_a_run_of_plain_is_traced(tmp_path):
 
 @pytest.mark.expensive
 def test_the_card_has_the_scores_of_the_converted_weights(train, tmp_path):
-    options = SYSTEMS["stereo"].validate | {"validate_every": 1, "val.first": "true"}
-    run = train("stereo", "run", **options, **{"val.keep": "off", "max_steps": 2})
+    options = SYSTEMS["moge"].validate | {"validate_every": 1, "val.first": "true"}
+    options |= {"optimizer.params.0.lr": 0.01, "ema_decay": 0.5}  # each step changes the score
+    run = train("moge", "run", **options, **{"val.keep": "off", "max_steps": 2})
     progress = read_json(run / "progress.json")
-    epe = {int(step): f"{row['own']['epe']:.4g}" for step, row in progress["scores"].items()}
-    assert len(set(epe.values())) == 3
-    row = lambda step: f"| validation | 1 | EPE (px) ↓ | {epe[0]} | {epe[step]} |"
-    assert row(2) in shared("stereo", f"{run}:2", tmp_path / "last").text
-    assert (
-        row(progress["best"]) in shared("stereo", run / "checkpoint/best.pt", tmp_path / "a").text
-    )
+    key = "depth_scale_invariant.rel"
+    error = {int(step): f"{100 * row['own'][key]:.4g}" for step, row in progress["scores"].items()}
+    assert len(set(error.values())) == 3
+    row = lambda step: f"| validation | 1 | depth AbsRel (%) ↓ | {error[0]} | {error[step]} |"
+    assert row(2) in shared("moge", f"{run}:2", tmp_path / "last").text
+    assert row(progress["best"]) in shared("moge", run / "checkpoint/best.pt", tmp_path / "a").text
     unaveraged = run / "checkpoint/00000002.pt"
-    assert "No validation scores" in shared("stereo", unaveraged, tmp_path / "b").text
+    assert "No validation scores" in shared("moge", unaveraged, tmp_path / "b").text
     shutil.rmtree(run)
-    assert row(2) in shared("stereo", tmp_path / "last", tmp_path / "again").text
+    assert row(2) in shared("moge", tmp_path / "last", tmp_path / "again").text
 
 
 @pytest.mark.expensive
@@ -614,9 +613,7 @@ def test_the_origin_survives_lora_and_further_fine_tuning(official, train, tmp_p
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize(
-    "name", [it if it == "mvdiff" else pytest.param(it, marks=pytest.mark.slow) for it in NAMES]
-)
+@pytest.mark.parametrize("name", ["mvdiff", *long_only("lbm", "stereo", "moge", "pi3")])
 def test_a_run_stores_what_it_started_from(name, train, tmp_path, publish):
     card = shared(name, train(name, "scratch"), tmp_path / "first")
     assert "- random weights" in card.text
