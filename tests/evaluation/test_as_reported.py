@@ -5,7 +5,7 @@ import re
 from typing import NamedTuple
 
 import pytest
-from repetitions import one_of
+from repetitions import long_only
 from runs import script
 from test_pi3_own import walk, write_sequence
 
@@ -45,7 +45,7 @@ CASES = {
     "pi3": Case(
         "",
         "data.folder.root={0} val.samples.folder=2 batch_size=4",
-        "--data {0}/val",
+        "--data {0}/val --max_points 300",
         "point error",
         ("table", "point_error"),
         100,
@@ -63,7 +63,7 @@ SHORT += " max_steps=2 validate_every=1 workers=0"
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("system", one_of(CASES, "moge"))
+@pytest.mark.parametrize("system", ["lbm", "moge", "pi3", *long_only("stereo", "mvdiff")])
 def test_eval_gives_the_best_column(system, tmp_path):
     case = CASES[system]
     data, run, scores = tmp_path / "data", tmp_path / "run", tmp_path / "scores.json"

@@ -3,7 +3,6 @@
 import csv
 import json
 import re
-import sys
 from contextlib import nullcontext
 from types import SimpleNamespace
 
@@ -16,12 +15,11 @@ from runs import call
 from lbm import eval as lbm
 from lbm.model import LBM
 from moge import eval as moge
-from mvdiff import eval as mvdiff
 from pi3 import eval as pi3
 from pi3.formats import protocol
 from stereo import eval as stereo
 
-evaluate, gso, pairs = tiny.evaluate, tiny.gso, tiny.pairs  # fixtures
+evaluate, pairs = tiny.evaluate, tiny.pairs  # fixtures
 
 
 class Stop(BaseException):
@@ -187,15 +185,3 @@ def test_a_partial_scannet_is_not_comparable(lacking, scene, choose):
 def test_a_scene_that_ends_early_is_named(scene, choose):
     write_scene(scene, range(100))
     assert "scene0708_00, have under 90 frames" in choose().notes
-
-
-# ------------------------------------------------------------------------------ mvdiff
-
-
-@pytest.mark.expensive
-def test_gso_says_why_it_cannot_be_compared(gso, evaluate, monkeypatch):
-    tiny.sample_with_error(monkeypatch, side=16)
-    monkeypatch.setitem(sys.modules, "lpips", None)
-    content, screen = evaluate(mvdiff, "gso", gso, "--resolution", 16)
-    for text in (" ".join(screen.split()), " ".join(content["benchmark"]["notes"])):
-        assert "cannot be compared with the published" in text and "object size" in text

@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 import torch
 import torchvision
-from repetitions import one_of
+from repetitions import long_only, one_of
 from runs import ROOT, call, readme_commands, run, run_small
 from stereo_trees import put
 
@@ -451,6 +451,8 @@ def test_mvdiff_without_the_package_for_lpips(gso, evaluate, monkeypatch):
     missing = "LPIPS needs an optional package: pip install lpips"
     assert content["benchmark"]["deviations"] == [missing, "incomplete download: 1 of 30 objects"]
     assert "cannot be compared with the published ones" in screen and "(second hand)" in screen
+    for text in (" ".join(screen.split()), " ".join(content["benchmark"]["notes"])):
+        assert "cannot be compared with the published" in text and "object size" in text
     with pytest.raises(ValueError, match=missing):
         call(mvdiff.main, "--checkpoint", "small", "--data", gso, "--lpips")
 
@@ -500,10 +502,7 @@ runpy.run_path(sys.argv[0], run_name="__main__")
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize(
-    "system",
-    ["mvdiff", *(pytest.param(name, marks=pytest.mark.slow) for name in ("lbm", "stereo", "moge"))],
-)
+@pytest.mark.parametrize("system", ["mvdiff", *long_only("lbm", "stereo", "moge")])
 def test_on_the_pretended_gpu(system, pairs, ten_sets, gso, tmp_path):
     write_tapvid(tmp_path / "tapvid_davis.pkl")
     (tmp_path / "start.py").write_text(WITH_RANDOM_VGG)

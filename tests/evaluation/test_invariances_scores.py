@@ -17,7 +17,7 @@ import runs
 import torch
 from invariances import CHANGES, Change
 from PIL import Image
-from repetitions import one_of, repetition
+from repetitions import one_of
 from scipy.spatial.transform import Rotation
 
 import lbm.eval
@@ -40,8 +40,9 @@ from stereo.formats.agreement import check, find_points
 pytestmark = pytest.mark.usefixtures("run_opencv_once")
 
 TRIPOD = Change(travel=0.0, origin=(3.1, -0.7, 12.9))
-UNITS = (1e-6, 1e-3, 1e3)
-WITHOUT_UNIT = [name for name in CHANGES if not name.startswith(("unit", "utm"))]
+UNITS = (1e-6, 1e3)
+SHAPES = ["portrait", "wide"]  # of the changes, all that matters to code that knows no camera
+CAMERAS = ["portrait", "off_centre", "fx_not_fy", "unit_0.001", "unit_1000"]
 
 
 @pytest.fixture
@@ -106,7 +107,9 @@ def score_pi3(evaluate, tmp_path, monkeypatch):
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("name", one_of([*CHANGES, "zoom", "tripod"], "off_centre", "tripod"))
+@pytest.mark.parametrize(
+    "name", [*CAMERAS, "wide", "skew", "12_bit", "utm_origin", "zoom", "tripod"]
+)
 def test_pi3_scores_the_truth_perfectly(name, score_pi3):
     change = (CHANGES | {"zoom": Change(zoom=1.6), "tripod": TRIPOD})[name]
     # At the files' own size, so that no resizing of the depth counts as an error
@@ -128,13 +131,7 @@ def test_pi3_scores_the_truth_perfectly(name, score_pi3):
 
 @pytest.mark.expensive
 @pytest.mark.parametrize(
-    "change",
-    [
-        Change(unit=UNITS[0]),
-        *(pytest.param(Change(unit=unit), marks=repetition) for unit in UNITS[1:]),
-        pytest.param(CHANGES["utm_origin"], marks=repetition),
-    ],
-    ids=str,
+    "change", [*(Change(unit=unit) for unit in UNITS), CHANGES["utm_origin"]], ids=str
 )
 def test_pi3_scores_a_mistake_alike_in_any_unit(change, score_pi3):
     options = ("--width", 112, "--align_pixels", 20_000)
@@ -148,7 +145,7 @@ def test_pi3_scores_a_mistake_alike_in_any_unit(change, score_pi3):
             assert now[key] == pytest.approx(expected, rel=2e-3, abs=0), key
 
 
-@pytest.mark.parametrize("unit", [1.0, *UNITS])
+@pytest.mark.parametrize("unit", [1.0, 1e-3, *UNITS])
 def test_pi3_removes_scale_and_shift_but_no_inversion(unit):
     depth = invariances.view(Change(unit=unit), 0.0).depth[::2, ::2]
     assert depth_errors(depth / unit - 1.2, depth, exact=True)["abs_rel"] < 1e-6
@@ -284,7 +281,7 @@ def score_moge(evaluate, tmp_path, monkeypatch):
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("name", one_of(CHANGES, "off_centre"))
+@pytest.mark.parametrize("name", [*CAMERAS, "wide", "skew"])
 def test_moge_scores_the_truth_perfectly(name, score_moge):
     scores, screen = score_moge(CHANGES[name])
     assert {"depth_metric.rel", "normal.mae", "boundary.radius1_f1"} <= scores.keys()
@@ -295,7 +292,7 @@ def test_moge_scores_the_truth_perfectly(name, score_moge):
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("unit", one_of(UNITS, UNITS[0]))
+@pytest.mark.parametrize("unit", UNITS)
 def test_moge_scores_a_mistake_alike_in_any_unit(unit, score_moge):
     factor = ripple((192, 256))
     usual, _ = score_moge(Change(), factor=factor)
@@ -337,9 +334,9 @@ def test_moge_counts_what_it_leaves_out(score_moge):
         score_moge(Change(), depth=np.full((192, 256), np.nan, np.float32))
 
 
-@pytest.mark.parametrize("name", [*CHANGES, "beyond_png"])
+@pytest.mark.parametrize("name", [*CAMERAS, "wide", "beyond_png"])
 def test_moge_results_give_the_points(name, tmp_path):
-    frame = invariances.view(CHANGES.get(name, Change())._replace(skew=0.0), 0.0)
+    frame = invariances.view(CHANGES.get(name, Change()), 0.0)
     depth = frame.depth.copy()
     depth[0, 0] *= 1e6 if name == "beyond_png" else 1
     points = invariances.unproject(depth, frame.K).astype(np.float32)
@@ -372,7 +369,7 @@ def know_disparities(monkeypatch, change, shift=0.0):
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("name", one_of(WITHOUT_UNIT, "portrait"))
+@pytest.mark.parametrize("name", [*SHAPES, "12_bit"])
 def test_stereo_scores_the_truth_perfectly(name, evaluate, tmp_path, monkeypatch):
     know_disparities(monkeypatch, CHANGES[name])
     content, screen = evaluate(stereo.eval, invariances.write_pairs(tmp_path / "d", CHANGES[name]))
@@ -425,9 +422,7 @@ def infer_stereo(capsys, data, out, *options):
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize(
-    "name", one_of([name for name in CHANGES if name not in ("skew", "utm_origin")], "fx_not_fy")
-)
+@pytest.mark.parametrize("name", [*CAMERAS, "12_bit"])
 def test_stereo_results_give_the_depth(name, tmp_path, monkeypatch, capsys):
     change = CHANGES[name]
     know_disparities(monkeypatch, change)
@@ -469,9 +464,8 @@ def test_stereo_negative_disparities_read_back_or_warn(format, tmp_path, monkeyp
 
 @pytest.mark.expensive
 @pytest.mark.parametrize(
-    ("turns", "way"), one_of([(1, "clockwise"), (-1, "counterclockwise")], (1, "clockwise"))
+    "turns, way, x_offset", [(1, "clockwise", 16), (-1, "counterclockwise", 0)]
 )
-@pytest.mark.parametrize("x_offset", one_of([0, 16], 16))
 def test_stereo_warns_of_a_vertical_pair(turns, way, x_offset, tmp_path, capsys):
     """np.rot90 turns counterclockwise, so the advice undoes it."""
     left, right, truth = invariances.pair(Change())
@@ -512,9 +506,7 @@ def score_lbm(evaluate, tmp_path, monkeypatch):
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize(
-    "name", one_of(["unchanged", "portrait", "wide", "off_centre", "fx_not_fy"], "portrait")
-)
+@pytest.mark.parametrize("name", SHAPES)
 def test_lbm_scores_the_truth_perfectly(name, score_lbm):
     scores, screen = score_lbm(CHANGES[name])
     assert {scores[key] for key in lbm.eval.REPORTED} == {100} and scores["error"] < 1e-4
@@ -535,7 +527,7 @@ def test_lbm_leaves_out_what_the_data_does_not_define(score_lbm):
         score_lbm(Change(), visible[::-1])
 
 
-@pytest.mark.parametrize("name", one_of(["unchanged", "portrait", "wide"], "portrait"))
+@pytest.mark.parametrize("name", one_of(SHAPES, "portrait"))
 def test_lbm_results_agree(name, tmp_path):
     frames = invariances.write_video(tmp_path / "room", CHANGES[name]) / "frames"
     places, visible = invariances.tracks(CHANGES[name])
@@ -584,9 +576,9 @@ def half_white(image, name):
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("change", one_of([None, half_white], half_white))
-def test_mvdiff_scores_the_truth_perfectly(change, score_mvdiff):
-    scores, screen = score_mvdiff(change)
+def test_mvdiff_scores_the_truth_perfectly(score_mvdiff):
+    """Even where an object is as white as the background."""
+    scores, screen = score_mvdiff(half_white)
     best = {"psnr": 100, "psnr_unseen": 100, "normal_deg": 0, "normal_median": 0, "empty_masks": 0}
     keys = {"normal error (deg) ↓": "normal_deg", "novel-view PSNR (dB) ↑": "psnr_unseen"}
     titles = re.findall(r"^(\S.*?) +[\d.]+ ±", screen, re.MULTILINE)
@@ -595,8 +587,7 @@ def test_mvdiff_scores_the_truth_perfectly(change, score_mvdiff):
     for key in shown:
         assert scores[key] == pytest.approx(best.get(key, 1), abs=1e-4), key
     assert "reframe" not in screen
-    if change:
-        assert scores["iou_color"] < 0.8 and "the overlap metrics ignore" in screen
+    assert scores["iou_color"] < 0.8 and "the overlap metrics ignore" in screen
 
 
 @pytest.mark.expensive

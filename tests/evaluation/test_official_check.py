@@ -29,6 +29,7 @@ from common.files.mapped import save_safetensors
 from common.weights import NoRandomInit, read_weights
 from common.zoo.pretrained import ENCODER
 from lbm.model import LBM
+from mvdiff.weights import Networks
 from pi3.model import Pi3, Pi3X
 from pi3.weights import new_network
 
@@ -89,6 +90,12 @@ def with_encoder(fetch, request):
     return cached
 
 
+@pytest.fixture
+def one_image(program, monkeypatch):
+    """Enough for moge, which scores each image by itself."""
+    monkeypatch.setattr(program, "SHELF", program.SHELF[:1])
+
+
 def included(folder: str, name: str) -> tuple[dict, dict]:
     weights, about = read_weights(ROOT / folder / f"{name}.safetensors")
     return dict(weights), about["config"]
@@ -129,7 +136,7 @@ def errors_in(output: str) -> list[str]:
 
 
 @pytest.mark.expensive
-def test_better_checkpoints_pass(check, with_encoder):
+def test_better_checkpoints_pass(check, with_encoder, one_image):
     put_lbm(with_encoder, "base")
     put_moge(with_encoder, "moge-2-vits-normal", *included("moge", "base"))
     verdicts, output = check("--reference", "small", code=0)
@@ -149,7 +156,9 @@ def test_a_checkpoint_below_base_fails(check, cached):
 
 
 @pytest.mark.expensive
-def test_a_failed_download_is_one_line_and_the_next_model_is_checked(check, with_encoder):
+def test_a_failed_download_is_one_line_and_the_next_model_is_checked(
+    check, with_encoder, one_image
+):
     put_moge(with_encoder, "moge-2-vits-normal", *included("moge", "base"))
     verdicts, output = check("--reference", "small", code=1)
     (line,) = errors_in(output)
@@ -206,7 +215,7 @@ def test_what_the_loaders_tolerate_fails(check, cached):
 
 
 @repetition
-def test_a_tie_and_outputs_that_are_not_finite_fail(check, cached):
+def test_a_tie_and_outputs_that_are_not_finite_fail(check, cached, one_image):
     weights, config = included("moge", "small")
     put_moge(cached, "moge-vitl", weights, config)
     broken = {name: value * torch.nan for name, value in weights.items()}
@@ -257,9 +266,13 @@ def test_stereo_takes_a_file(check, program, cached, tmp_path, monkeypatch):
 
 
 @repetition
-def test_the_chair_keeps_its_framing(program, cached):
+def test_the_chair_keeps_its_framing(program, cached, monkeypatch):
     """By default it would be rescaled for weights that, like Wonder3D's, store no object size."""
     put_mvdiff(cached, *included("mvdiff", "base"))
+    infer = Networks.infer
+    one_step = lambda model, image, **options: infer(model, image, **options | {"steps": 1})
+    monkeypatch.setattr(Networks, "infer", one_step)
+    monkeypatch.setattr(synth.mvdiff, "views", RENDERERS["synth.mvdiff.views"])
     program.measure.cache_clear()
     assert program.measure("mvdiff", "official") == program.measure("mvdiff", "base")
 
