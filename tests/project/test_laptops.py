@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 import runs
 import torch
-from repetitions import one_of
+from repetitions import long_only, one_of
 from runs import QUICK_START, ROOT
 from systems import NAMES, SYSTEMS, tiny_data
 
@@ -109,7 +109,7 @@ def test_threads_give_the_batches_of_processes(workers):
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("name", one_of(NAMES, "pi3"))
+@pytest.mark.parametrize("name", ["lbm", "pi3", *long_only("stereo", "moge", "mvdiff")])
 def test_a_training_without_fork_has_the_same_losses(name, tmp_path, tmp_path_factory, monkeypatch):
     folder = tiny_data(tmp_path_factory, name)
     losses = []
@@ -208,11 +208,11 @@ def test_moge_scores_on_the_cpu_beside_a_device_that_is_not_cuda(tmp_path_factor
 @pytest.mark.expensive
 @pytest.mark.parametrize(
     ("name", "script"),
-    one_of(
-        [(name, "infer") for name in NAMES] + [(name, "eval") for name in NAMES if name != "moge"],
-        ("moge", "infer"),
+    [
+        *((name, "infer") for name in NAMES),
         ("pi3", "eval"),
-    ),
+        *long_only(("lbm", "eval"), ("stereo", "eval"), ("mvdiff", "eval")),
+    ],
 )
 def test_no_float64_on_the_device(name, script, tmp_path, tmp_path_factory):
     words = [*INFERENCE[name].split(), "--out", tmp_path]

@@ -12,8 +12,7 @@ import sysconfig
 from pathlib import Path
 
 import pytest
-from repetitions import repetition
-from runs import ENV, QUICK_START, ROOT, log_of, once, run
+from runs import ENV, QUICK_START, ROOT, log_of, run
 
 SITE = sysconfig.get_path("purelib")
 DATA = ROOT / "tests" / "released" / "data"
@@ -122,14 +121,14 @@ def use(python: Path, place: Path, commands: list[list[str]]) -> str:
 
 
 def check(
-    python: Path, place: Path, trained: tuple, shown: tuple, scored: tuple = (), code: str = ""
+    python: Path, place: Path, trained: tuple, shown: tuple, scored: tuple = (), first: tuple = ()
 ) -> str:
-    """Run code, train some systems for a step, and use and evaluate the small weights of others.
-    Returns the output.
+    """Run the `first` commands, train some systems for a step, and use and evaluate the small
+    weights of others. Returns the output.
     """
     demo = ROOT / "demo"
     data = shutil.copytree(DATA, place.with_name("data"))  # lists are written beside them
-    commands = [["-c", code]]
+    commands = list(first)
     for name in trained:
         options = TRAINING[name].format(data=data).split()
         options += "max_steps=1 workers=0 vis_every=0 max_bad_fraction=1.0 amp=off".split()
@@ -166,36 +165,6 @@ import runpy, sys
 sys.argv = ["infer", "--help"]
 runpy.run_module("trainers3d.lbm.infer", run_name="__main__", alter_sys=True)  # as python -m does
 """
-
-
-@pytest.fixture
-def python(tmp_path_factory) -> Path:
-    """That of an environment with the wheel, which is built and compiled once for all tests."""
-    install = lambda folder: environment(folder / "env", wheel(folder))
-    return once(tmp_path_factory, "installed_wheel", install) / "env" / "bin" / "python"
-
-
-@pytest.mark.expensive
-def test_a_wheel_works_beside_other_packages(python, tmp_path):
-    output = check(python, tmp_path / "place", ("lbm",), ("stereo",), code=PYTHON)
-    assert "usage: python -m trainers3d.lbm.infer" in output
-    assert "python -m trainers3d.lbm.infer clip.mp4" in output
-    assert "lbm/infer.py" not in output
-
-
-@repetition  # test_stereo_released.py and others run old commands in the repository
-def test_old_commands_of_the_installed_package(python, tmp_path):
-    """Those of modules whose commands are in tools/ today."""
-    pairs = shutil.copytree(DATA / "stereo" / "train", tmp_path / "pairs")
-    modules = [f"{name}.dataset" for name in TRAINING]
-    modules += ["pi3.weights", "stereo.codec", "stereo.textures"]
-    commands = [["-m", f"trainers3d.{module}", "--help"] for module in modules]
-    commands.append(["-m", "trainers3d.stereo.dataset", "check", str(pairs)])
-    output = use(python, tmp_path / "place", commands)
-    assert output.count("usage: python -m trainers3d.") == len(modules)
-    assert "0 problems in 2 pairs" in output
-
-
 GENERATE = """
 from pathlib import Path
 from trainers3d.common import log
@@ -203,12 +172,14 @@ from trainers3d.common.training import replay
 options = "--scenes 1 --val_scenes 0 --size 32x32"
 replay.folder_of("generated", Path("scenes"), log.Logger("."), "to try", "moge", options)
 """
+# Modules whose commands are in tools/ today
+OLD_COMMANDS = [f"{name}.dataset" for name in TRAINING]
+OLD_COMMANDS += ["pi3.weights", "stereo.codec", "stereo.textures"]
 
 
-@pytest.mark.expensive
-def test_the_installed_package_fine_tunes_with_replay_and_a_reference(python, tmp_path):
-    """It generates both with its own synth."""
-    data = shutil.copytree(DATA / "moge", tmp_path / "data")
+def fine_tuning(tmp_path: Path) -> list[str]:
+    """The command of a run with replay and a reference."""
+    data = shutil.copytree(DATA / "moge", tmp_path / "depths")
     for name in ("replay", "generated"):  # as if generated before: 232 scenes take a minute
         shutil.copytree(data, tmp_path / "run" / name)
         shutil.copy(data / ".train.txt", tmp_path / "run" / name / ".val.txt")
@@ -216,13 +187,29 @@ def test_the_installed_package_fine_tunes_with_replay_and_a_reference(python, tm
     words = f"--config moge/configs/own.yaml --init small data.datasets.0.path={data} max_steps=1"
     words += " val.datasets.0.split=.train.txt val.images=1 data.check=false accumulation=1"
     words += f" workers=0 workspace={tmp_path}/run"
-    commands = [["-c", GENERATE], ["-m", "trainers3d.moge.train", *words.split()]]
-    output = use(python, tmp_path / "place", commands)
+    return ["-m", "trainers3d.moge.train", *words.split()]
+
+
+@pytest.mark.expensive
+def test_a_wheel_works_beside_other_packages(tmp_path):
+    """With today's commands, old ones, and its own synth. One process imports PyTorch for all."""
+    python = environment(tmp_path / "env", wheel(tmp_path))
+    pairs = shutil.copytree(DATA / "stereo" / "train", tmp_path / "pairs")
+    first = [["-c", PYTHON]]
+    first += [["-m", f"trainers3d.{module}", "--help"] for module in OLD_COMMANDS]
+    first.append(["-m", "trainers3d.stereo.dataset", "check", str(pairs)])
+    first += [["-c", GENERATE], fine_tuning(tmp_path)]
+    output = check(python, tmp_path / "place", ("lbm",), ("stereo",), first=tuple(first))
+    assert "usage: python -m trainers3d.lbm.infer" in output
+    assert "python -m trainers3d.lbm.infer clip.mp4" in output
+    assert "lbm/infer.py" not in output
+
+    assert output.count("usage: python -m trainers3d.") == 1 + len(OLD_COMMANDS)
+    assert "0 problems in 2 pairs" in output
+
     assert list((tmp_path / "place" / "scenes").rglob("image.jpg"))
-    assert (
-        "generated scenes to mix in" in log_of(tmp_path / "run")
-        and "`synth` is missing" not in output
-    )
+    assert "generated scenes to mix in" in log_of(tmp_path / "run")
+    assert "`synth` is missing" not in output
     scores = json.loads((tmp_path / "run" / "progress.json").read_text())["scores"]
     assert scores["0"]["reference"] and scores["1"]["reference"]
     assert "reference depth AbsRel (%)" in output
