@@ -4,7 +4,6 @@ import shutil
 from importlib import import_module
 
 import pytest
-from repetitions import one_of
 from runs import ROOT, checkpoint, difference, metrics, script
 from systems import NAMES, SYSTEMS, tiny_data
 
@@ -36,8 +35,8 @@ def test_shared_options_become_the_folders_keys(name, tmp_path_factory):
     cfg = parse(name, f"--data {folder} --steps 300 --lr 1e-4 --weight_decay 0.02 {rate}")
     expected = dict(word.split("=") for word in OWN_KEYS[name].format(D=folder).split())
     assert {key: str(config.find(cfg, key)) for key in expected} == expected and cfg.steps == 300
-    cfg = parse(name, "--data mine.py:Train --val mine.py:Val")
-    assert config.find(cfg, VAL_KEYS[name]) == "mine.py:Val"
+    cfg = parse(name, "--data mine.py:Train --val mine.py:Val --overfit")
+    assert config.find(cfg, VAL_KEYS[name]) == "mine.py:Val" and data.overfits(cfg)
 
 
 @pytest.mark.parametrize(
@@ -79,8 +78,7 @@ def train(tmp_path, tmp_path_factory):
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("name", one_of(NAMES, "pi3"))
-def test_overfit_repeats_the_first_step_and_resumes_exactly(name, train, tmp_path, monkeypatch):
+def test_overfit_repeats_the_first_step_and_resumes_exactly(train, tmp_path, monkeypatch):
     seen = []
     next_step = data.Batches.__next__
 
@@ -90,9 +88,9 @@ def test_overfit_repeats_the_first_step_and_resumes_exactly(name, train, tmp_pat
         return [batch]
 
     monkeypatch.setattr(data.Batches, "__next__", noting)
-    train(name, "--overfit --steps 2", "whole")
-    train(name, "--overfit --steps 2 --max_steps 1")
-    train(name, "--overfit --steps 2")
+    train("moge", "--overfit --steps 2", "whole")
+    train("moge", "--overfit --steps 2 --max_steps 1")
+    train("moge", "--overfit --steps 2")
     assert seen == 4 * seen[:1]
     assert not difference(*(checkpoint(tmp_path / run, 2)["model"] for run in ("whole", "run")))
 

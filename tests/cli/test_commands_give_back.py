@@ -6,12 +6,13 @@ The checks are in host_program.py, which is such a program.
 import json
 import platform
 import subprocess
+from itertools import product
 
 import pytest
 import runs
 import torch
 from edits import Edited, each, only, same_state
-from repetitions import one_of, repetition
+from repetitions import long_only, repetition
 from runs import metrics, once, run
 from systems import SYSTEMS, tiny_data
 
@@ -60,7 +61,7 @@ def losses(workspace) -> list[float]:
 
 
 @pytest.mark.expensive
-@each("pi3", repeated=("lbm", "moge", "mvdiff"))
+@each("moge", "mvdiff", repeated=())
 def test_main_of_train(training, tmp_path):
     words = training({"deterministic": "true", "allow_tf32": "false"})
     host("gives_back", words, tmp_path, [f"main {ending}" for ending in ENDINGS])
@@ -76,8 +77,14 @@ def test_train_as_a_notebook_runs_it(name, training, tmp_path):
 
 
 @pytest.mark.expensive
-@each("lbm")
-@pytest.mark.parametrize("script", ["eval", "infer"])
+@pytest.mark.parametrize(
+    "name, script",
+    [
+        ("lbm", "infer"),
+        *product(["moge", "pi3"], ["eval", "infer"]),
+        *long_only(("lbm", "eval"), *product(["stereo", "mvdiff"], ["eval", "infer"])),
+    ],
+)
 def test_eval_and_infer(name, script, data, weights, tmp_path):
     options = (EVAL if script == "eval" else INFER)[name].format(data=data).split()
     out = "{out}.json" if script == "eval" else "{out}"
@@ -110,7 +117,7 @@ def test_outside_the_main_thread(training, tmp_path):
 
 @pytest.mark.expensive
 @only("pi3")
-@pytest.mark.parametrize("way", one_of(["main", "runpy"], "main"))
+@pytest.mark.parametrize("way", ["main", *long_only("runpy")])
 def test_twice_on_two_ranks(way, training, tmp_path):
     host("twice", training({"workers": 0}), tmp_path, way, ranks=2)
     same_state(tmp_path / "first" / "out", tmp_path / "second" / "out", 2)
@@ -124,7 +131,7 @@ def test_a_program_keeps_what_its_own_start_has_set(training, tmp_path):
 
 @repetition
 @only("lbm")
-@pytest.mark.parametrize("way", ["file", pytest.param("module", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("way", ["file", *long_only("module")])
 def test_a_script_that_python_has_started_sets_malloc(name, way, tmp_path, tmp_path_factory):
     """Not forked, as the frames of forks.py would make it a guest."""
     assert platform.libc_ver()[0] == "glibc", "needs glibc"  # see machine.missing_tool

@@ -4,9 +4,9 @@ import shlex
 import shutil
 
 import pytest
-from repetitions import one_of
+from repetitions import long_only
 from runs import ROOT, run, script
-from systems import NAMES, SYSTEMS, tiny_data
+from systems import SYSTEMS, tiny_data
 from test_package import INFERENCE, environment, use, wheel
 
 pytestmark = pytest.mark.expensive
@@ -27,7 +27,7 @@ def printed_command(name: str, output: str) -> list[str]:
     return shlex.split(line.replace(f" {INPUTS.get(name, 'IMAGE')} ", f" {inputs} "))[2:]
 
 
-@pytest.mark.parametrize("name", one_of(NAMES, "moge"))
+@pytest.mark.parametrize("name", ["lbm", "moge", "pi3", *long_only("stereo", "mvdiff")])
 def test_the_command_runs(name, tmp_path, tmp_path_factory):
     workspace = tmp_path / "my run"
     output = script(*training(name, workspace, tmp_path_factory))
