@@ -12,11 +12,10 @@ from types import SimpleNamespace
 from unittest import mock
 
 import torch
-import torch.utils.tensorboard
 from torch import nn
-from trivial import DEFAULTS, Board
+from trivial import DEFAULTS, without_board_and_git
 
-from common import config, dist
+from common import config, dist, source
 from common.log import due
 from common.resume.record import OptionKinds
 from common.run import Run
@@ -46,8 +45,8 @@ def train(
     words = [f"workspace={workspace}", f"max_steps={last}", f"lr={lr}", "total_batch_size=2"]
     cfg = config.parse(words, "", defaults)
     rates = []
-    board = mock.patch.object(torch.utils.tensorboard, "SummaryWriter", Board)
-    with board, redirect_stdout(StringIO()) as output:
+    no_code = mock.patch.object(source, "of_scripts", lambda _: {"train.py": b""})  # saves time
+    with no_code, without_board_and_git(), redirect_stdout(StringIO()) as output:
         torch.manual_seed(0)
         run = Run(cfg, OptionKinds())
         last_step = run.decide(STEPS, 10)

@@ -226,28 +226,20 @@ def test_a_module_of_extra_without_an_optimizer(tmp_path):
     )
 
 
-def test_a_second_optimizer_that_is_not_in_extra(tmp_path):
-    critic = nn.Linear(1, 1)
-    second = torch.optim.RMSprop(critic.parameters())
-
-    def in_step(state, step):
-        critic(torch.ones(1)).backward()
-        second.step()
-
-    assert "RMSprop" in only_warning(train(tmp_path / "run", adding(critic=critic), in_step).output)
-
-
-def test_a_second_optimizer_of_which_only_the_scheduler_is_in_extra(tmp_path):
+@pytest.mark.parametrize("has_scheduler", [False, True])
+def test_a_second_optimizer_that_is_not_in_extra(has_scheduler, tmp_path):
     """A scheduler's state does not hold the moments."""
     critic = nn.Linear(1, 1)
     second = torch.optim.RMSprop(critic.parameters())
-    set_up = adding(critic=critic, scheduler=SCHEDULERS["step"](second))
+    parts = {"critic": critic}
+    if has_scheduler:
+        parts["scheduler"] = SCHEDULERS["step"](second)
 
     def in_step(state, step):
         critic(torch.ones(1)).backward()
         second.step()
 
-    assert "RMSprop" in only_warning(train(tmp_path / "run", set_up, in_step).output)
+    assert "RMSprop" in only_warning(train(tmp_path / "run", adding(**parts), in_step).output)
 
 
 @pytest.mark.expensive

@@ -35,7 +35,7 @@ class Transform:
 class Set:
     rng = None
     def __init__(self):
-        self.table = [list(range(200)) for _ in range(2000)]
+        self.table = []
         self.split = np.random.default_rng(0)
         self.order = self.split.permutation(8)
         self.transforms = [Transform()]
@@ -49,8 +49,8 @@ class Set:
 """
 
 
-def opened(folder, draw: str) -> UserSet:
-    (folder / "mine.py").write_text(FILE.replace("DRAW", draw))
+def opened(folder, draw: str, text: str = FILE) -> UserSet:
+    (folder / "mine.py").write_text(text.replace("DRAW", draw))
     source = UserSet(f"{folder}/mine.py:Set")
     source.probe(source.item)
     return source
@@ -64,13 +64,19 @@ def opened(folder, draw: str) -> UserSet:
         "self.lazily(np.random.RandomState).rand()",
         "self.lazily(random.Random, Set).random()",
         "torch.rand((), generator=self.lazily(from_torch), dtype=float)",
-        "self.transforms[0].rng.random()",
         "at_top.random()",
         "cached().random()",
     ],
 )
 def test_workers_draw_different_numbers(draw, tmp_path):
     assert len(set(draws_of_workers(opened(tmp_path, draw), 4))) == 4
+
+
+@pytest.mark.expensive
+def test_long_lists_of_data_hide_no_generator(tmp_path):
+    text = FILE.replace("table = []", "table = [list(range(200)) for _ in range(2000)]")
+    source = opened(tmp_path, "self.transforms[0].rng.random()", text)
+    assert len(set(draws_of_workers(source, 4))) == 4
 
 
 @pytest.mark.parametrize(
@@ -91,10 +97,8 @@ def draws_of_workers(source: UserSet, count: int) -> list[float]:
 @pytest.mark.expensive
 @pytest.mark.parametrize("opens", ["", " + 0 * self.lazily(lambda: open(__file__)).fileno()"])
 def test_workers_keep_an_unseeded_split(opens, tmp_path):
-    text = FILE.replace("DRAW", f"self.order[index] + at_top.random() / 2{opens}")
-    (tmp_path / "mine.py").write_text(text.replace("default_rng(0)", "default_rng()"))
-    source = UserSet(f"{tmp_path}/mine.py:Set")
-    source.probe(source.item)
+    text = FILE.replace("default_rng(0)", "default_rng()")
+    source = opened(tmp_path, f"self.order[index] + at_top.random() / 2{opens}", text)
     found = draws_of_workers(source, 8)
     assert [int(x) for x in found] == [int(source.item(i).value("x")) for i in range(8)]
     assert len({round(x % 1, 9) for x in found[2:]}) == 6
@@ -110,14 +114,11 @@ def test_workers_keep_a_seeded_split_that_is_drawn_when_a_file_is_opened(tmp_pat
 
 @pytest.mark.expensive
 def test_workers_that_build_a_copy_keep_a_split_drawn_from_the_files_generator(tmp_path):
-    text = FILE.replace("DRAW", "self.order[index] + at_top.random() / 2")
-    text = text.replace(
+    text = FILE.replace(
         "self.split.permutation(8)", "at_top.permutation(8); self.f = open(__file__)"
     )
     text = text.replace("at_top = np.random.default_rng()", "at_top = np.random.default_rng(0)")
-    (tmp_path / "mine.py").write_text(text)
-    source = UserSet(f"{tmp_path}/mine.py:Set")
-    source.probe(source.item)
+    source = opened(tmp_path, "self.order[index] + at_top.random() / 2", text)
     found = draws_of_workers(source, 8)
     assert [int(x) for x in found] == np.random.default_rng(0).permutation(8).tolist()
     assert len({round(x % 1, 9) for x in found[2:]}) == 6
@@ -152,10 +153,8 @@ def test_a_second_data_set_does_not_hide_the_draws_of_the_first(tmp_path):
 
 @pytest.mark.expensive
 def test_items_may_hold_objects_of_the_files_own_classes(tmp_path):
-    text = FILE.replace("float(DRAW)", "at_top.random(), 'transform': self.transforms[0]")
-    (tmp_path / "mine.py").write_text(text)
-    source = UserSet(f"{tmp_path}/mine.py:Set")
-    source.probe(source.item)
+    text = FILE.replace("float(DRAW)", "DRAW, 'transform': self.transforms[0]")
+    source = opened(tmp_path, "at_top.random()", text)
     read = data.Guarded(lambda key, attempt: source.item(key).further()[1])
     batches = list(data.loader(read, [[0], [1]], 2))
     assert [type(batch["transform"][0]).__name__ for batch in batches] == 2 * ["Transform"]
@@ -165,10 +164,7 @@ def test_items_may_hold_objects_of_the_files_own_classes(tmp_path):
 @pytest.mark.expensive
 def test_workers_leave_the_temporary_files_of_the_main_process(tmp_path):
     unpacking = "self.folder = __import__('tempfile').TemporaryDirectory()\n        self.table ="
-    text = FILE.replace("DRAW", "at_top.random()").replace("self.table =", unpacking)
-    (tmp_path / "mine.py").write_text(text)
-    source = UserSet(f"{tmp_path}/mine.py:Set")
-    source.probe(source.item)
+    source = opened(tmp_path, "at_top.random()", FILE.replace("self.table =", unpacking))
     read = data.Guarded(lambda key, attempt: source.item(key).further()[1])
     assert len(list(data.loader(read, [[0]], 1))) == 1
     dataset, _ = user_code.built_of(source.file)[source._key]

@@ -358,7 +358,7 @@ def words(name, tmp_path, tmp_path_factory):
 
 NULL = {
     "lbm": ["backbone_lr"],
-    "pi3": "clip_loss ckpt_interval val.samples.co3d model.num_dec_blk_not_to_checkpoint".split(),
+    "pi3": "clip_loss ckpt_interval val.samples.co3d".split(),
     "mvdiff": "steps warmup_steps val.objects loss.snr_gamma noise.offset".split(),
 }
 SHARED = "log_every save_every validate_every vis_every keep_every keep_last grad_clip".split()
@@ -366,26 +366,25 @@ SHARED += ["patience", "timeout", "max_bad_steps", "data.replay"]
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("name", one_of(NAMES, "moge"))
-def test_every_trainer_refuses_starts_over_and_takes_null(name, words, tmp_path):
+@pytest.mark.parametrize("name", NAMES)
+def test_every_trainer_takes_null_and_refuses_other_options(name, words, tmp_path):
     run, rate = tmp_path / "run", SYSTEMS[name].rate
-    total = {"total_batch_size": 2 * SYSTEMS[name].options.get("batch_size", 1)}
-    assert f"batch size {total['total_batch_size']} " in runs.script(*words(total))
-    assert "x 1 process x accumulation 2" in runs.log_of(run)
+    total = 2 * SYSTEMS[name].options.get("batch_size", 1)
+    given = dict.fromkeys([*SHARED, *NULL.get(name, [])], "null") | {"total_batch_size": total}
+    assert f"batch size {total} " in runs.script(*words(given))
+    assert "x 1 process x accumulation 2" in runs.log_of(run) and steps_in(run)[-1] == 1
     assert "showing its results" in runs.script(f"{name}/train.py", "--config", run / "config.yaml")
     assert not (run / "earlier_1").exists()
-    first = runs.checkpoint(run, 1)
-    assert "contains a finished run with" in runs.script(*words(total, rate), code=2)
-    other = runs.script(*words(total, {"init": "small", "max_steps": 2}), code=2)
+    assert "contains a finished run with" in runs.script(*words(given, rate), code=2)
+    other = runs.script(*words(given, {"init": "small", "max_steps": 2}), code=2)
     assert "and cannot switch to small: choose another workspace" in other
 
-    nulls = dict.fromkeys([*SHARED, *NULL.get(name, [])], "null")
-    runs.script(*words(nulls, {"checkpoint": "none", "seed": 1}))
-    assert runs.difference(runs.checkpoint(run, 1), first)
-    assert not runs.difference(runs.checkpoint(run / "earlier_1", 1), first)
-    if name == "mvdiff":
-        unets = [path / "pipeline/unet" for path in (run, run / "earlier_1")]
-        assert len({next(path.glob("*.safetensors")).read_bytes() for path in unets}) == 2
+
+@pytest.mark.expensive
+@pytest.mark.parametrize("name", ["pi3"])
+def test_pi3_takes_null_for_the_blocks_that_keep_their_activations(name, words, tmp_path):
+    runs.script(*words({"model.num_dec_blk_not_to_checkpoint": "null"}))
+    assert steps_in(tmp_path / "run")[-1] == 1
 
 
 @pytest.mark.expensive
@@ -398,28 +397,41 @@ def test_lbm_scores_init_in_a_used_workspace(name, words, tmp_path):
     other = {"init": tmp_path / "other"}
     runs.script(*words({"workspace": tmp_path / "other", "seed": 7}))
     runs.script(*words())
-    assert score(other) == score(other, {"workspace": tmp_path / "empty"}) != score()
+    of_other = score(other)
+    assert of_other == score(other, {"workspace": tmp_path / "empty"}) != score()
     tuned = {"workspace": tmp_path / "tuned"}
     runs.script(*words(other, tuned, {"lr": 0.01, "max_steps": 2}))
-    assert score(other, tuned) == score(tuned) != score(other)  # the run's own command scores it
+    assert score(other, tuned) == score(tuned) != of_other  # the run's own command scores it
 
 
 @pytest.mark.expensive
 @pytest.mark.parametrize("name", ["mvdiff"])
-def test_mvdiff_keeps_a_pipeline_of_the_user(name, words, tmp_path):
-    (tmp_path / "run/pipeline").mkdir(parents=True)
-    (tmp_path / "run/pipeline/model_index.json").write_text("mine")
+def test_mvdiff_keeps_the_pipelines_of_the_user_and_of_an_earlier_run(name, words, tmp_path):
+    run = tmp_path / "run"
+    (run / "pipeline").mkdir(parents=True)
+    (run / "pipeline/model_index.json").write_text("mine")
     runs.script(*words())
-    assert (tmp_path / "run/earlier_1/pipeline/model_index.json").read_text() == "mine"
+    assert (run / "earlier_1/pipeline/model_index.json").read_text() == "mine"
+
+    first = runs.checkpoint(run, 1)
+    runs.script(*words({"checkpoint": "none", "seed": 1}))
+    assert runs.difference(runs.checkpoint(run, 1), first)
+    assert not runs.difference(runs.checkpoint(run / "earlier_2", 1), first)
+    unets = [path / "pipeline/unet" for path in (run, run / "earlier_2")]
+    assert len({next(path.glob("*.safetensors")).read_bytes() for path in unets}) == 2
 
 
 @pytest.mark.expensive
 @pytest.mark.parametrize("name", one_of(NAMES, "pi3"))
 def test_every_trainer_confirms_its_stored_scores(name, words, tmp_path):
-    """The best weights score as they did, and scoring them leaves the training as it was."""
+    """The held-out files are recorded, and the best weights score as they did. They are scored
+    after step 2, and step 3 shows that this leaves the training as it was.
+    """
     often = SYSTEMS[name].validate | {"validate_every": 1, "max_steps": 3}
     runs.script(*words(often, {"workspace": tmp_path / "whole"}))
-    runs.script(*words(often, {"max_steps": 1}))
+    output = runs.script(*words(often, {"max_steps": 1}))
+    assert len(json.loads((tmp_path / "run/progress.json").read_text())["labels"]) == 16
+    assert "could not" not in output and "by path only" not in output
     assert "re-evaluating" not in runs.script(*words(often))
     runs.same_end(tmp_path / "run", tmp_path / "whole", 3)
     tables = [(tmp_path / run / "progress.json").read_text() for run in ("run", "whole")]

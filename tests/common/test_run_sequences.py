@@ -13,7 +13,7 @@ import pytest
 import runs
 import torch
 import trivial
-from repetitions import one_of
+from repetitions import long_only
 from trivial import Outcome, error_of, rate_at, reference_error
 
 from common import source
@@ -367,7 +367,7 @@ def home(tmp_path, monkeypatch):
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("first", one_of(range(0, 200, 25), 0))
+@pytest.mark.parametrize("first", [75, 100, *long_only(0, 25, 50, 125, 150, 175)])
 def test_sequences_of_five_commands(first, home):
     for seed in range(first, first + 25):
         play(seed, home)

@@ -3,7 +3,7 @@ kind of schedule: `epochs` passes over the data. A command takes milliseconds.
 """
 
 import json
-from contextlib import ExitStack, redirect_stdout
+from contextlib import ExitStack, contextmanager, redirect_stdout
 from dataclasses import dataclass, field
 from io import StringIO
 from pathlib import Path
@@ -19,6 +19,7 @@ from common.resume.record import OptionKinds
 from common.run import Run
 from common.scoring.history import Measure, Result
 from common.state import NoValidation, new_state
+from common.training import launch_log
 from common.validation import Validation
 from common.weights import fit_weights, read_weights
 
@@ -169,7 +170,7 @@ def train(home: Path, options: dict, gpus: int = 1, kill_after: int | None = Non
     with ExitStack() as stack:
         stack.enter_context(mock.patch.multiple(dist, **alone))
         stack.enter_context(mock.patch("signal.signal", lambda *_: None))
-        stack.enter_context(mock.patch.object(torch.utils.tensorboard, "SummaryWriter", Board))
+        stack.enter_context(without_board_and_git())
         output = stack.enter_context(redirect_stdout(StringIO()))
         try:
             main(config.parse(words, "", defaults), outcome, kill_after)
@@ -181,8 +182,18 @@ def train(home: Path, options: dict, gpus: int = 1, kill_after: int | None = Non
     return outcome
 
 
+@contextmanager
+def without_board_and_git():
+    """TensorBoard's writer and `git status` would take most of the time."""
+    with (
+        mock.patch.object(torch.utils.tensorboard, "SummaryWriter", Board),
+        mock.patch.object(launch_log, "_commit", lambda _: "no git commit"),
+    ):
+        yield
+
+
 class Board:
-    """In place of TensorBoard's writer, which would take most of the time."""
+    """In place of TensorBoard's writer."""
 
     def __init__(self, *_, **__):
         self.file_writer = self

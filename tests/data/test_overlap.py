@@ -188,12 +188,3 @@ def test_the_digest_of_labels_follows_their_content_only(tmp_path, monkeypatch):
     (tmp_path / "val/1").unlink()  # as on a disk that is briefly away
     monkeypatch.setattr(sample_files, "MAX_LABEL_BYTES", 3)
     assert digest() == digest() == copy() == "" and len(lines) == 2
-
-
-@pytest.mark.expensive
-@pytest.mark.parametrize("name", one_of(NAMES, "lbm", "moge"))
-def test_each_trainer_records_its_held_out_files(name, tmp_path, tmp_path_factory):
-    data = tiny_data(tmp_path_factory, name)
-    output = train(name, data, tmp_path, SYSTEMS[name].validate)
-    assert len(json.loads((tmp_path / "progress.json").read_text())["labels"]) == 16
-    assert "could not" not in output and "by path only" not in output
