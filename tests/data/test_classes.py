@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import cv2
 import numpy as np
 import pytest
-from repetitions import one_of
+from repetitions import long_only
 from runs import run, same_end, script
 from systems import SYSTEMS, tiny_data
 
@@ -350,7 +350,7 @@ def test_items_that_differ_between_ranks_are_reported(write, tmp_path, tmp_path_
 def test_validation_items_in_another_class(write, tmp_path, capsys, train, val, overlaps):
     file = write(f"Train = Items(lambda i: {train}, 64)\nVal = [{val}]")
     read = reader_of(tmp_path, file + "Train", file + "Val")
-    for position in range(128):
+    for position in [*range(64), 64 + 41]:  # the item in question comes twice
         read(position)
     assert capsys.readouterr().out.count("are trained on") == overlaps
 
@@ -368,7 +368,7 @@ def test_frames_with_lost_poses_are_replaced(write):
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize(("frames", "views"), one_of([(2, 4), (6, 8)], (2, 4)))
+@pytest.mark.parametrize(("frames", "views"), [(2, 4), *long_only((6, 8))])
 def test_each_frame_is_used_before_any_repeats(write, frames, views):
     dataset = Mixture(write(f"Set = [[frame()] * {frames}]") + "Set", augment=False)
     fewest = lambda: min(len(set(dataset.read((i, views, 14, 14))["frames"])) for i in range(20))

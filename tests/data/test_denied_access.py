@@ -14,6 +14,7 @@ from unittest import mock
 
 import pytest
 import runs
+from repetitions import long_only
 from systems import SYSTEMS, tiny_data
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 from test_known_sources import ALL, OPTIONS, project  # noqa: F401
@@ -192,7 +193,7 @@ def train(system, tmp_path, tmp_path_factory) -> Callable[..., str]:
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("system", ["lbm", "stereo", "mvdiff"])
+@pytest.mark.parametrize("system", ["mvdiff", *long_only("lbm", "stereo")])
 def test_a_run_resumes_with_private_initial_weights_and_linked_checkpoints(system, train, tmp_path):
     if system == "mvdiff":
         shutil.copytree(runs.ROOT / "mvdiff/tiny", tmp_path / "home/first")

@@ -9,8 +9,8 @@ import cv2
 import invariances
 import numpy as np
 import pytest
-from invariances import CHANGES, unproject
-from repetitions import repetition
+from invariances import CHANGES, Change, unproject
+from repetitions import long_only, repetition
 from runs import ROOT, call
 
 from common.files import disk
@@ -37,29 +37,30 @@ UNSEEN = {
     "moge": ("utm_origin",),
     "pi3": (),
 }
+# CI makes several changes at once, where none hides another or widens a tolerance
 QUICK = {
-    "lbm": ("portrait", "12_bit"),
-    "stereo": ("wide", "12_bit"),
-    "moge": ("unit_0.001", "wide", "off_centre", "skew"),
-    "pi3": ("unit_0.001", "unit_1000", "utm_origin", "portrait", "fx_not_fy"),
+    "lbm": ("portrait+12_bit",),
+    "stereo": ("wide+12_bit",),
+    "moge": ("wide+unit_0.001", "off_centre", "skew"),
+    "pi3": ("portrait+fx_not_fy+utm_origin", "unit_0.001", "unit_1000"),
 }
 
 
-def table(**kept: str):
-    """Parametrize by `system` and `name`. kept: the change with which `make test` runs a system."""
+def table(test):
+    """Parametrize by `system` and `name`. `make test-long` makes each change alone."""
+    quick = [(system, name) for system, names in QUICK.items() for name in names]
+    alone = [(system, name) for system in WRITERS for name in CHANGES if name not in UNSEEN[system]]
+    cases = quick + long_only(*(case for case in alone if case not in quick))
+    return pytest.mark.parametrize(("system", "name"), cases)(test)
 
-    def marks(system, name):
-        if name not in QUICK[system]:
-            return pytest.mark.slow
-        return () if name == kept.get(system) else repetition
 
-    values = [
-        pytest.param(system, name, marks=marks(system, name))
-        for system in WRITERS
-        for name in CHANGES
-        if name not in UNSEEN[system]
-    ]
-    return pytest.mark.parametrize(("system", "name"), values)
+def change_of(name: str) -> Change:
+    """The changes whose names are joined by +."""
+    fields = {}
+    for part in name.split("+"):
+        values = CHANGES[part]._asdict()
+        fields |= {key: it for key, it in values.items() if it != getattr(Change(), key)}
+    return Change(**fields)
 
 
 def module(system, name):
@@ -112,9 +113,9 @@ def assert_converted(system, change, out):
 
 
 @pytest.mark.expensive
-@table(lbm="portrait", pi3="utm_origin")
+@table
 def test_convert_keeps_the_labels_and_check_accepts_them(system, name, tmp_path, capsys):
-    change = CHANGES[name]
+    change = change_of(name)
     disk.tell_once.cache_clear()
     out = tmp_path / "out"
     convert(system, change, WRITERS[system](tmp_path / "s", change), out)
@@ -303,19 +304,23 @@ def plain_samples(system, root, monkeypatch):
         yield {key: value[0] for key, value in plain.get_batch(samples, recipe, 0, index).items()}
 
 
-@table()  # `make test` checks the labels of samples in test_training_invariants.py
+@repetition
+@table  # `make test` checks the labels of samples in test_training_invariants.py
 def test_samples_of_train_py(system, name, painted, monkeypatch):
-    source, out = painted(system, CHANGES[name])
+    change = change_of(name)
+    source, out = painted(system, change)
     for root in [out, source] if system in ("stereo", "pi3") else [out]:  # these need no convert
-        assert_right_and_whole(system, CHANGES[name], train_samples(system, root, monkeypatch))
+        assert_right_and_whole(system, change, train_samples(system, root, monkeypatch))
 
 
-@table()  # `make test` checks the labels of samples in test_training_invariants.py
+@repetition
+@table  # `make test` checks the labels of samples in test_training_invariants.py
 def test_samples_of_plain_py(system, name, painted, monkeypatch):
-    source, out = painted(system, CHANGES[name])
-    assert_right_and_whole(system, CHANGES[name], plain_samples(system, out, monkeypatch))
-    if system == "pi3" and name != "12_bit":
-        assert_right_and_whole(system, CHANGES[name], plain_samples(system, source, monkeypatch))
-    elif name == "12_bit":  # where it cannot read the user's own image, it says so
+    change = change_of(name)
+    source, out = painted(system, change)
+    assert_right_and_whole(system, change, plain_samples(system, out, monkeypatch))
+    if system == "pi3" and change.bits == 8:
+        assert_right_and_whole(system, change, plain_samples(system, source, monkeypatch))
+    elif change.bits > 8:  # where it cannot read the user's own image, it says so
         with pytest.raises(ValueError, match=r"more than 8 bits: use train\.py for such images"):
             module(system, "plain").read_image(next(source.rglob("000.png")))

@@ -232,8 +232,13 @@ def test_a_set_without_a_record_of_sources_keeps_its_split(project, val, held_ou
     assert project.held_out() == held_out
 
 
-@pytest.mark.parametrize("system", one_of(SPLITTING, "lbm"))
-@pytest.mark.parametrize("damage", ["all", "end", "foreign"])
+# All converters read the record through common/, so one of them gets every kind of damage
+DAMAGES = [("lbm", "all"), ("lbm", "end"), ("lbm", "foreign")]
+
+
+@pytest.mark.parametrize(
+    ("system", "damage"), one_of([*DAMAGES, *product(SPLITTING[1:], ["end"])], *DAMAGES)
+)
 def test_a_damaged_record_does_not_move_the_split(project, damage):
     project.add("b", "c")
     project.convert()
@@ -248,17 +253,16 @@ def test_a_damaged_record_does_not_move_the_split(project, damage):
     assert "sources.jsonl has no entry for" in output and "has no entry" not in project.convert()
 
 
-INTERRUPTIONS = one_of(
-    product(["SIGINT", "SIGKILL"], [True, False], ALL),
+# Each converter gets both signals, and both a first and a later conversion; lbm in every pairing
+INTERRUPTIONS = [
     *product(["SIGINT"], [True], ALL),
-    ("SIGKILL", False, "lbm"),
-)
+    *one_of(product(["SIGKILL"], [False], ALL), ("SIGKILL", False, "lbm")),
+    *one_of([("SIGINT", False, "lbm"), ("SIGKILL", True, "lbm")]),
+]
 
 
 @pytest.mark.parametrize("stop, is_first, system", INTERRUPTIONS)
 def test_an_interrupted_conversion_continues(project, is_first, stop, monkeypatch):
-    if stop == "SIGKILL" and not hasattr(os, "fork"):
-        stop = "SIGINT"
     project.add("a", "b", "c")
     if not is_first:
         project.convert()

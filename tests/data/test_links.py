@@ -81,7 +81,7 @@ def tool(system: str, *words, code: int = 0) -> str:
 
 
 def check(system: str, root: Path, code: int = 0) -> str:
-    options = ["--data.frames", 3] if system == "lbm" else []
+    options = {"lbm": ["--data.frames", 3], "mvdiff": ["--resolution", 32]}.get(system, [])
     return tool(system, "check", root, "--out", root.with_name("check.png"), *options, code=code)
 
 

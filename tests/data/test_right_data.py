@@ -7,7 +7,8 @@ import shutil
 import cv2
 import numpy as np
 import pytest
-from repetitions import one_of, repetition
+from remember import remembered
+from repetitions import long_only, one_of, repetition
 from runs import call
 
 import synth.lbm
@@ -41,6 +42,8 @@ from stereo.formats import agreement as stereo_agreement
 from stereo.tools import data as stereo_tools
 from synth import world
 from synth.scene import look_at, render, turn
+
+pytestmark = pytest.mark.usefixtures("run_opencv_once")
 
 MOTIONS = ("still", "turning", "forward", "around")
 
@@ -113,9 +116,7 @@ def moge_line(root, **options):
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 13))]
-)
+@pytest.mark.parametrize("seed", [0, *long_only(*range(1, 13))])
 def test_random_right_data_in_one_set_pass(tmp_path, seed):
     """Sizes, shapes, fields of view and motions are mixed. Nothing stops, fails or is blamed."""
     rng = np.random.default_rng(seed)
@@ -359,7 +360,8 @@ def test_stereo_never_refuses_a_named_benchmark(tmp_path, capsys):
 
 
 @repetition  # of test_moge_names_and_excludes_a_bad_image, with another system
-def test_lbm_names_and_excludes_a_bad_clip_and_never_refuses_a_published_set(tmp_path):
+def test_lbm_names_and_excludes_a_bad_clip_and_never_refuses_a_published_set(tmp_path, monkeypatch):
+    monkeypatch.setattr(lbm_agreement, "check", remembered(lbm_agreement.check))
     rng = np.random.default_rng(2)
     video, tracks, visible = clip_of(rng, *film(rng, (96, 128), "turning", count=8))
     clips = [(video, tracks, visible), (video, tracks[..., ::-1], visible)]

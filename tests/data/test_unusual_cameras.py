@@ -24,6 +24,8 @@ from pi3.formats.folder import RGBDFolder
 from pi3.tools import data as pi3_tool
 from stereo.formats import calibration
 
+pytestmark = pytest.mark.usefixtures("run_opencv_once")
+
 SMALL = Change(size=(128, 96), focal=(110.0, 110.0))
 PINHOLE = {"fx": 200.0, "fy": 200.0, "cx": 320.0, "cy": 240.0}
 K = [200, 0, 320, 0, 200, 240, 0, 0, 1]
