@@ -11,7 +11,7 @@ import pytest
 import runs
 import test_plain
 from edits import STEPS, Edited, each, only, same_state
-from repetitions import one_of, repetition
+from repetitions import long_only, one_of, repetition
 from runs import once
 
 # As a terminal does, to the process group; and as a scheduler does, to each process
@@ -74,21 +74,8 @@ def assert_saved(trainer: Edited, output: str) -> None:
 
 
 @pytest.mark.expensive
-@each("pi3", repeated=())
-def test_it_saves_and_ends_with_130(trainer, tmp_path_factory):
-    trainer.disturb(1, "send(signal.SIGINT, to_each=True)")
-    output = trainer.run("run", {"workers": 2}, disturbed=True, code=130)
-    assert_saved(trainer, output)
-    assert "Traceback" not in output
-    assert_resumes(trainer, tmp_path_factory)
-
-
-@pytest.mark.expensive
 @only("pi3")
-@pytest.mark.parametrize(
-    ("sent", "code"),
-    one_of([("signal.SIGINT, True", 130), ("signal.SIGTERM", 0)], ("signal.SIGINT, True", 130)),
-)
+@pytest.mark.parametrize(("sent", "code"), [("signal.SIGINT, True", 130), ("signal.SIGTERM", 0)])
 def test_the_workers_of_an_own_loader_outlive_the_signal(trainer, sent, code, tmp_path_factory):
     trainer.define(OWN_LOADER)
     trainer.replace(r"return data\.Batches\(", "return own_loader(read, keys)")
@@ -139,6 +126,7 @@ def test_before_the_first_step_or_pressed_twice_it_ends_at_once(trainer, line, t
 @only("pi3")
 def test_pressed_again_during_a_slow_write_it_ends_at_once(trainer, tmp_path_factory):
     """Not forked, as the frames of forks.py would make it a guest, which waits for the write."""
+    trainer.before("import ", runs.QUICK_START)
     trainer.define(STUCK_WRITE)
     trainer.define("from concurrent.futures import ProcessPoolExecutor")
     pool = "pool = ProcessPoolExecutor(2, multiprocessing.get_context('fork'))"
@@ -189,13 +177,15 @@ def dies_of_sigint(*words, **how) -> str:
 
 
 @pytest.mark.expensive
-@only("pi3")
-def test_after_saving_it_stops_a_shell_script(trainer, with_tabulate):
+@each("pi3", repeated=())
+def test_it_saves_and_stops_a_shell_script(trainer, with_tabulate, tmp_path_factory):
+    trainer.before("import ", runs.QUICK_START)
     trainer.define("signal.signal(signal.SIGINT, signal.default_int_handler)")
-    trainer.disturb(1, "send(signal.SIGINT)")
-    words = trainer.words("run")
+    trainer.disturb(1, "send(signal.SIGINT, to_each=True)")
+    words = trainer.words("run", {"workers": 2})
     output = dies_of_sigint(*words, cwd=trainer.project, DISTURBED="1", **with_tabulate)
     assert_saved(trainer, output)
+    assert_resumes(trainer, tmp_path_factory)
 
 
 INFERENCE = """
@@ -206,11 +196,6 @@ def main():
         raise KeyboardInterrupt
 dist.run(main)
 """
-
-
-@pytest.mark.expensive
-def test_inference_stops_a_shell_script_too():
-    assert "interrupted: rerun" in dies_of_sigint("-c", runs.QUICK_START + INFERENCE)
 
 
 UNFINISHED = """
@@ -224,8 +209,9 @@ atexit.register(__import__, "tabulate")  # as PyTorch does in a training
 
 
 @pytest.mark.expensive
-def test_a_users_threads_exit_handlers_and_files_are_completed(with_tabulate, tmp_path):
-    dies_of_sigint("-c", UNFINISHED + INFERENCE, tmp_path / "notes", **with_tabulate)
+def test_inference_stops_a_shell_script_and_completes_a_users_work(with_tabulate, tmp_path):
+    output = dies_of_sigint("-c", UNFINISHED + INFERENCE, tmp_path / "notes", **with_tabulate)
+    assert "interrupted: rerun" in output
     assert (tmp_path / "notes").read_text() == "script thread handler"
 
 
@@ -234,7 +220,7 @@ def test_a_users_threads_exit_handlers_and_files_are_completed(with_tabulate, tm
 
 @pytest.mark.expensive
 @only("pi3")
-@pytest.mark.parametrize("receiver", one_of(["torchrun", "one rank", "all"], "torchrun"))
+@pytest.mark.parametrize("receiver", ["all", *long_only("torchrun", "one rank")])
 def test_under_torchrun(trainer, receiver, tmp_path_factory):
     """torchrun passes the signal on to all ranks, and has an exit code of its own."""
     code = {
@@ -289,5 +275,6 @@ def test_plain_before_its_first_save(name, tmp_path, tmp_path_factory):
 def test_plain_stops_a_shell_script(name, with_tabulate, tmp_path, tmp_path_factory):
     code = PRESS.format(0) + "signal.signal(signal.SIGINT, signal.default_int_handler)\n"
     plain = test_plain.copy_alone(name, tmp_path, code)
+    plain.write_text(plain.read_text().replace("\nimport ", f"\n{runs.QUICK_START}import ", 1))
     data = test_plain.generated(tmp_path_factory, name)
     assert "interrupted" in dies_of_sigint(plain, data, tmp_path / "out", "--tiny", **with_tabulate)

@@ -9,7 +9,7 @@ import time
 import pytest
 import test_plain
 from edits import CLOCK, STEPS, TIMEOUT, Edited, each, only
-from repetitions import one_of, repetition
+from repetitions import long_only, one_of, repetition
 from runs import once, run
 
 slow = pytest.mark.slow
@@ -149,8 +149,11 @@ def test_a_typing_error_that_only_some_samples_reach_ends_the_run(copy, workers)
 
 
 @pytest.mark.expensive
-@each("pi3", repeated=("lbm",))
-@pytest.mark.parametrize("has_traceback", one_of([False, True], True))
+@pytest.mark.parametrize(
+    ("name", "has_traceback"),
+    [("pi3", False), ("pi3", True), ("lbm", False)]
+    + long_only(("stereo", False), ("moge", False), ("mvdiff", False)),
+)
 def test_a_bug_in_drawing(copy, has_traceback):
     line = plant(copy.project / copy.name / "draw.py", DRAWN[copy.name])
     options = {"vis_every": 1, "max_steps": 2}

@@ -18,7 +18,7 @@ import time
 import forks
 import pytest
 import torch
-from repetitions import repetition
+from repetitions import long_only
 from runs import ROOT, STARTED_FROM, checkpoint, difference, metrics, once
 from systems import NAMES, SYSTEMS, tiny_data
 
@@ -36,11 +36,10 @@ LOGGED = (3, 4)
 OWN = ("loss/", "train/", "metric/", "val/")
 
 
-def each(*regular: str, repeated: tuple[str, ...] = (), names: tuple[str, ...] = NAMES):
+def each(*regular: str, names: tuple[str, ...] = NAMES):
     """Parametrise over the systems; those not named here are long tests."""
-    marks = dict.fromkeys(regular, ()) | dict.fromkeys(repeated, repetition)
-    values = [pytest.param(name, marks=marks.get(name, pytest.mark.slow)) for name in names]
-    return pytest.mark.parametrize("name", values)
+    others = [name for name in names if name not in regular]
+    return pytest.mark.parametrize("name", [*regular, *long_only(*others)])
 
 
 class Lab:
@@ -179,7 +178,7 @@ def test_one_process_goes_on_where_it_was(name, lab):
 
 @pytest.mark.expensive
 @each("pi3")
-@pytest.mark.parametrize("whom", ["launcher", "gone", pytest.param("all", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("whom", ["launcher", "gone", *long_only("all")])
 def test_stop_signal_to_the_launcher_or_all(name, lab, straight, whom):
     """As a scheduler sends it. The ranks save and end well; torchrun itself reports the signal when
     it was sent to it, but for SIGUSR1, which ends it alone. A second run in the workspace is
@@ -289,8 +288,8 @@ def test_drifting_ranks_are_found_and_nothing_is_saved(name, lab):
 @pytest.mark.expensive
 @each("pi3")
 def test_dead_rank_is_restarted_by_torchrun(name, lab, straight):
-    death = {"step": 3, "rank": 1, "once": str(lab.folder / "died")}
-    output = lab.run("run", lab.system.validate, restarts=1, faults={"death": death})
+    death = {"numbers": [signal.SIGKILL], "step": 3, "rank": 1, "once": str(lab.folder / "died")}
+    output = lab.run("run", lab.system.validate, restarts=1, faults={"signal": death})
     assert (lab.folder / "died").exists() and "resumed at step 2" in output
     same_end(lab, "run", straight)
 
@@ -307,7 +306,7 @@ def test_hanging_rank_ends_the_run_by_name(name, lab):
 
 
 @pytest.mark.expensive
-@each("lbm")
+@each("pi3")
 def test_a_briefly_full_disk_leaves_no_trace(name, lab, straight):
     """During a save, images and the first validation. The run's output goes to that disk, too."""
     data = shutil.copytree(lab.data, lab.folder / "data")  # nothing is cached about these
@@ -334,7 +333,7 @@ def test_full_disk_while_saving(name, lab):
 
 @pytest.mark.expensive
 @each("pi3")
-@pytest.mark.parametrize("count", [1, *(pytest.param(n, marks=pytest.mark.slow) for n in (3, 7))])
+@pytest.mark.parametrize("count", [1, *long_only(3, 7)])
 def test_small_data_sets_give_all_ranks_the_same_steps(name, lab, count):
     data = lab.system.pruned(lab.data, lab.folder / "few", count)
     output = lab.run("run", {"save_every": 100, "log_every": 1}, data=data)
@@ -430,7 +429,8 @@ def test_broken_samples_are_replaced_counted_and_limited(name, lab):
     assert all(math.isfinite(row["loss/loss"]) for row in rows.values())
     for picture in data.glob(lab.system.images):
         picture.write_bytes(b"")
-    assert "attempts failed" in lab.run("none", data=data, code=None, ranks=1)
+    output = lab.run("none", data=data, code=None, ranks=1, faults={"patience": 0})
+    assert "attempts failed" in output
 
 
 @pytest.mark.slow

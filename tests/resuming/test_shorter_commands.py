@@ -7,7 +7,7 @@ import shutil
 
 import pytest
 import runs
-from repetitions import one_of, repetition
+from repetitions import long_only, one_of, repetition
 from systems import NAMES, SYSTEMS, tiny_data
 from test_fine_tuning import DATA
 from test_released import HERE, stored_run
@@ -45,10 +45,7 @@ def own(name, tmp_path, tmp_path_factory):
     return train
 
 
-SLOW = [pytest.param(name, marks=pytest.mark.slow) for name in ("stereo", "mvdiff")]
-
-
-@pytest.mark.parametrize("name", [*one_of(["lbm", "moge", "pi3"], "moge"), *SLOW])
+@pytest.mark.parametrize("name", ["lbm", "moge", "pi3", *long_only("stereo", "mvdiff")])
 def test_a_resume_needs_no_init(name, own, tmp_path):
     own("whole", "--init small max_steps=2")
     own("run", "--init small max_steps=1")
@@ -67,7 +64,7 @@ def test_included_weights_as_checkpoint_get_the_advice_of_init(name, own, tmp_pa
     assert not (tmp_path / "run").exists()
 
 
-@pytest.mark.parametrize("name", one_of(["stereo", "moge"], "moge"))
+@pytest.mark.parametrize("name", ["moge", *long_only("stereo")])
 def test_a_resume_without_config_gets_a_command_that_works(name, tmp_path, tmp_path_factory):
     run = tmp_path / "it's a run"
     first = {"workers": 0, "max_steps": 1}

@@ -77,11 +77,6 @@ def put_signal(
     at_place(step, phase, rank, once, lambda: [os.kill(os.getpid(), number) for number in numbers])
 
 
-def put_death(step: int, rank: int, once: str | None = None, phase: str = "train step") -> None:
-    """kill -9 of one rank."""
-    at_place(step, phase, rank, once, lambda: os.kill(os.getpid(), signal.SIGKILL))
-
-
 def put_hang(step: int, rank: int, phase: str = "train step") -> None:
     """The rank stands still."""
     at_place(step, phase, rank, None, lambda: time.sleep(1000))
