@@ -218,7 +218,7 @@ def train_words(loop: Loop, kind: Kind, data: Path, folder: Path) -> list[str]:
     if kind.validates:
         options |= system.validate
     if kind.validates and kind.ranks == 1:
-        options |= {"vis_every": 2}
+        options |= {"vis_every": 1, "save_every": 2}
         options |= {"num_vis_images": 1} if loop.system in ("stereo", "moge") else {}
     else:
         options |= {"val.drawn": 0}

@@ -7,7 +7,8 @@ import torch
 from repetitions import one_of, repetition
 from runs import checkpoint, script
 from safetensors.torch import save_file
-from systems import MOGE, SYSTEMS, tiny_data
+from short_runs import Tiny
+from systems import MOGE
 from test_moge_fine_tuning import V2
 
 from common.weights import read_weights
@@ -17,11 +18,15 @@ from pi3.weights import load_model
 
 
 @pytest.fixture
-def train(tmp_path, tmp_path_factory):
+def tiny(tmp_path, tmp_path_factory):
+    return Tiny(tmp_path, tmp_path_factory)
+
+
+@pytest.fixture
+def train(tiny, tmp_path):
     def command(name: str, *words: str, run: str = "run", code: int = 0) -> str:
-        options = {"workers": 0, "max_steps": 1, "accumulation": 1, "vis_every": 0}
-        first = SYSTEMS[name].words(tiny_data(tmp_path_factory, name), tmp_path / run, options)
-        return script(*first, *words, code=code)
+        options = {"workspace": tmp_path / run, "vis_every": 0}
+        return script(*tiny.words(name, options), *words, code=code)
 
     return command
 
@@ -78,9 +83,8 @@ def test_an_encoder_that_must_not_train(name, words, remedy, train):
 
 
 @pytest.mark.expensive
-def test_lora_from_plain_weights_and_a_rate_without_parameters(train, tmp_path):
-    train("moge")
-    torch.save({"model": checkpoint(tmp_path / "run", 1)["model"]}, tmp_path / "plain.pt")
+def test_lora_from_plain_weights_and_a_rate_without_parameters(train, tiny, tmp_path):
+    torch.save({"model": checkpoint(tiny.first("moge"), 1)["model"]}, tmp_path / "plain.pt")
     words = ["lora=2", f"checkpoint={tmp_path}/plain.pt", "lr=0.01", "encoder_lr=0.001"]
     assert "--lr has no effect" in train("moge", *words, run="next")
     assert all(".lora_" in name for name in trained(tmp_path / "next"))
@@ -95,16 +99,16 @@ def test_a_confidence_head_in_the_weights_freezes_nothing(train, tmp_path):
 
 
 @pytest.mark.expensive
-def test_lora_trains_a_new_head_and_its_file_holds_it(train, tmp_path):
-    train("pi3")
-    words = f"init={tmp_path}/run lora=2 model.train_conf=true conf_freeze=false sky.ckpt=null"
+def test_lora_trains_a_new_head_and_its_file_holds_it(train, tiny, tmp_path):
+    first = tiny.first("pi3")
+    words = f"init={first} lora=2 model.train_conf=true conf_freeze=false sky.ckpt=null"
     for step in (1, 2):
         train("pi3", *words.split(), f"max_steps={step}", run="next")
         whole = [name for name in trained(tmp_path / "next", step) if ".lora_" not in name]
         assert {name.partition(".")[0] for name in whole} == {"conf_decoder", "conf_head"}
     factors, merged = tmp_path / "lora.safetensors", tmp_path / "merged.safetensors"
     script("pi3/tools/convert.py", "-i", tmp_path / "next", "-o", factors, "--lora_only")
-    script("pi3/tools/convert.py", "-i", tmp_path / "run", "--lora", factors, "-o", merged)
+    script("pi3/tools/convert.py", "-i", first, "--lora", factors, "-o", merged)
     states = (load_model(name).state_dict() for name in (merged, tmp_path / "next"))
     torch.testing.assert_close(*states, rtol=1e-4, atol=1e-5)
     with pytest.raises(ValueError, match="contains only a LoRA adapter"):
@@ -133,10 +137,10 @@ def Clips():
 
 @pytest.mark.expensive
 @pytest.mark.parametrize("option", one_of(["lora=2", "trained_stages=0"], "lora=2"))
-def test_a_fourth_channel_trains_in_a_frozen_backbone(option, train, tmp_path):
+def test_a_fourth_channel_trains_in_a_frozen_backbone(option, train, tiny, tmp_path):
     (tmp_path / "rgbd.py").write_text(RGBD)
-    train("lbm")
-    words = f"init={tmp_path}/run model.in_channels=4 data.root={tmp_path}/rgbd.py:Clips {option}"
+    first = tiny.first("lbm")
+    words = f"init={first} model.in_channels=4 data.root={tmp_path}/rgbd.py:Clips {option}"
     kernel = 0
     for step in (1, 2):
         train("lbm", *words.split(), f"max_steps={step}", run="next")

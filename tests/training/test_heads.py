@@ -1,13 +1,15 @@
 """Every head of a network is trained or named, and new ones go on old weights."""
 
 import json
+import shutil
 
 import numpy as np
 import pytest
 import torch
-from repetitions import one_of
+from repetitions import long_only
 from runs import ROOT, checkpoint, log_of, metrics, script
-from systems import SYSTEMS, tiny_data
+from short_runs import Tiny
+from systems import NAMES
 from test_moge_train import V2
 from torch import nn
 
@@ -21,6 +23,11 @@ from moge.weights import build
 
 OWN = """--config moge/configs/own.yaml --data.image_sizes [[56,42]] --data.check false --workers 0
     --max_steps 1 --accumulation 1 --log_every 1 --val.drawn 0"""
+
+
+@pytest.fixture
+def tiny(tmp_path, tmp_path_factory):
+    return Tiny(tmp_path, tmp_path_factory)
 
 
 @pytest.fixture(scope="module")
@@ -132,11 +139,16 @@ WITHOUT_LOSS = {
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("name", one_of(WITHOUT_LOSS, "moge", "pi3"))
-def test_a_head_without_a_loss_is_named(name, tmp_path, tmp_path_factory):
+@pytest.mark.parametrize("name", NAMES)
+def test_an_ordinary_run_names_no_head(name, tiny):
+    assert "received no gradient so far" not in log_of(tiny.first(name))
+
+
+@pytest.mark.expensive
+@pytest.mark.parametrize("name", WITHOUT_LOSS)
+def test_a_head_without_a_loss_is_named(name, tiny):
     options, heads = WITHOUT_LOSS[name]
-    data = tiny_data(tmp_path_factory, name)
-    output = script(*SYSTEMS[name].words(data, tmp_path, options, {"max_steps": 1, "workers": 0}))
+    output = tiny.train(name, options)
     assert f"WARNING: {heads} received no gradient so far" in output
 
 
@@ -150,22 +162,20 @@ NEW = {
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("name", one_of(SYSTEMS, "pi3"))
-def test_init_allow_names_what_is_new_or_left_over(name, tmp_path, tmp_path_factory):
+@pytest.mark.parametrize("name", ["lbm", "moge", "pi3", *long_only("stereo", "mvdiff")])
+def test_init_allow_names_what_is_new_or_left_over(name, tiny, tmp_path):
     """The error's own advice makes the run start, from all other weights."""
-    data = tiny_data(tmp_path_factory, name)
-    words = lambda run: SYSTEMS[name].words(data, tmp_path / run, {"max_steps": 1, "workers": 0})
-    assert "received no gradient so far" not in script(*words("old"))
-    saved = checkpoint(tmp_path / "old", 1)
+    old = shutil.copytree(tiny.first(name), tmp_path / "old")
+    saved = checkpoint(old, 1)
     new = NEW[name]
     kept = {key: value for key, value in saved["model"].items() if not key.startswith(f"{new}.")}
     saved["model"] = kept | {"old_head.0.weight": torch.ones(1)}
-    file = tmp_path / "old" / "checkpoint" / "changed.pt"
+    file = old / "checkpoint" / "changed.pt"
     torch.save(saved, file)
-    start = [f"init={file}", *(["from_scratch=false"] if name == "mvdiff" else [])]
-    advice = script(*words("new"), *start, code=2).split()[-1]
+    words = tiny.words(name, {"init": file}, {"from_scratch": False} if name == "mvdiff" else {})
+    advice = script(*words, code=2).split()[-1]
     assert advice == f"init_allow={new},old_head"
-    assert "old_head.0.weight is unexpected" in script(*words("new"), *start, advice)
+    assert "old_head.0.weight is unexpected" in script(*words, advice)
     key = next(key for key, value in kept.items() if value.ndim > 1)
-    trained = checkpoint(tmp_path / "new", 1)["model"]
+    trained = checkpoint(tiny.workspace, 1)["model"]
     torch.testing.assert_close(trained[key], kept[key], atol=5e-3, rtol=0)

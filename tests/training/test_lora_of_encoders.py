@@ -8,7 +8,8 @@ import timm
 import torch
 import torch.nn.functional as F
 from repetitions import one_of
-from systems import NAMES, SYSTEMS, tiny_data
+from short_runs import Tiny
+from systems import NAMES
 from torch import Tensor, nn
 
 from common.training.unused_heads import STEPS, UnusedHeads
@@ -150,6 +151,6 @@ def test_factors_that_train_or_are_not_meant_to_get_no_warning():
 @pytest.mark.expensive
 @pytest.mark.parametrize("name", one_of(NAMES, "moge"))
 def test_an_ordinary_run_gets_no_warning(name, tmp_path, tmp_path_factory):
-    options = {"lora": 2, "max_steps": 1, "workers": 0}
-    output = runs.script(*SYSTEMS[name].words(tiny_data(tmp_path_factory, name), tmp_path, options))
-    assert "LoRA factors" in runs.log_of(tmp_path) and "lora_layers" not in output
+    tiny = Tiny(tmp_path, tmp_path_factory)
+    output = tiny.train(name, {"lora": 2})
+    assert "LoRA factors" in runs.log_of(tiny.workspace) and "lora_layers" not in output

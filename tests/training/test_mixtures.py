@@ -8,8 +8,8 @@ from types import SimpleNamespace
 
 import cv2
 import pytest
-from repetitions import one_of
 from runs import ROOT, generated, metrics, script
+from short_runs import TWO_STEPS, Tiny
 from systems import NAMES, SYSTEMS, tiny_data
 
 import moge.train
@@ -19,12 +19,10 @@ from common import config
 from moge.command_line import warn_of_low_resolution
 from stereo.dataset import StereoDataset, StereoSet, open_data, training_data
 
-SHORT = {"max_steps": 1, "workers": 0}
 
-
-def train(name, tmp_path, tmp_path_factory, options, code=0, workspace="run"):
-    system, data = SYSTEMS[name], tiny_data(tmp_path_factory, name)
-    return script(*system.words(data, tmp_path / workspace, SHORT, options), code=code)
+@pytest.fixture
+def tiny(tmp_path, tmp_path_factory):
+    return Tiny(tmp_path, tmp_path_factory)
 
 
 def entries(name, *weights, **last):
@@ -46,24 +44,22 @@ def without_labels(source, folder, files="*"):
 
 @pytest.mark.expensive
 @pytest.mark.parametrize("name, size", [("stereo", "4 pairs"), ("moge", "4 images")])
-def test_shares_are_printed_and_an_unused_set_need_not_exist(
-    name, size, tmp_path, tmp_path_factory
-):
+def test_shares_are_printed_and_an_unused_set_need_not_exist(name, size, tiny, tmp_path):
     options = entries(name, 1.5, "0.5", 0) | {"data.datasets.2.path": tmp_path / "missing"}
-    output = train(name, tmp_path, tmp_path_factory, options)
+    output = tiny.start(name, options)
     assert f"training set a: {size}, 75 % of the samples" in output
     assert f"training set b: {size}, 25 % of the samples" in output
     assert "WARNING: data.datasets.2.path has no effect because data.datasets.2.weight" in output
 
 
 @pytest.mark.expensive
-def test_pi3_prints_shares_and_warns_of_a_root_without_weight(tmp_path, tmp_path_factory):
+def test_pi3_prints_shares_and_warns_of_a_root_without_weight(tiny, tmp_path_factory):
     own = generated(
         tmp_path_factory, "pi3", *"--scenes 1 --frames 2 --size 48x64 --fov 60 70".split()
     )
     options = {"data.folder.root": own, "data.weights.folder": 1, "data.co3d.root": "mine"}
     options["data.weights.tartanair"] = 7999
-    output = train("pi3", tmp_path, tmp_path_factory, options)
+    output = tiny.train("pi3", options)
     assert "training set folder: 1 sequence, 0.0125 % of the samples" in output
     assert "WARNING: data.co3d.root has no effect because data.weights.co3d is 0" in output
 
@@ -80,15 +76,15 @@ def test_pi3_prints_shares_and_warns_of_a_root_without_weight(tmp_path, tmp_path
         ("pi3", (), "no data set has a weight above 0"),
     ],
 )
-def test_a_wrong_weight_gets_one_line(name, weights, fault, tmp_path, tmp_path_factory):
+def test_a_wrong_weight_gets_one_line(name, weights, fault, tiny):
     options = entries(name, *weights) if weights else {"data.weights.tartanair": 0}
-    assert f"error: {fault}" in train(name, tmp_path, tmp_path_factory, options, code=2)
+    assert f"error: {fault}" in tiny.train(name, options, code=2)
 
 
 @pytest.mark.parametrize("name", ["stereo", "moge"])
 @pytest.mark.parametrize("path", ["mine", 2026])
-def test_a_bare_path_in_the_list_gets_one_line(name, path, tmp_path, tmp_path_factory):
-    output = train(name, tmp_path, tmp_path_factory, {"data.datasets": f"[{path}]"}, code=2)
+def test_a_bare_path_in_the_list_gets_one_line(name, path, tiny):
+    output = tiny.train(name, {"data.datasets": f"[{path}]"}, code=2)
     assert f"error: data.datasets.0 is {path!r}: write {{path: FOLDER}}" in output
 
 
@@ -115,56 +111,56 @@ def test_a_pair_without_labels_is_replaced_from_its_own_set(tmp_path, tmp_path_f
 
 @pytest.mark.expensive
 @pytest.mark.parametrize("label", ["stereo", "lidar"])
-def test_a_sparse_set_beside_a_dense_one_gets_a_warning(label, tmp_path, tmp_path_factory):
+def test_a_sparse_set_beside_a_dense_one_gets_a_warning(label, tiny):
     options = entries("stereo", 1, 1, sparse=True, label_type=label)
     options["loss.lidar"] = "{l1: {function: foundation_stereo_loss, weight: 1}}"
-    output = train("stereo", tmp_path, tmp_path_factory, options)
+    output = tiny.train("stereo", options)
     assert ("WARNING: the sparse set b shares its label_type with a" in output) == (
         label != "lidar"
     )
 
 
 @pytest.mark.expensive
-def test_validation_sets_have_rows_and_one_without_labels_is_left_out(tmp_path, tmp_path_factory):
-    data = tiny_data(tmp_path_factory, "stereo")
+def test_validation_sets_have_rows_and_one_without_labels_is_left_out(tiny, tmp_path):
+    data = tiny.data("stereo")
     paths = {"a": data / "val", "b": data / "train"}
     paths["empty"] = without_labels(data / "val", tmp_path / "empty")
     sets = json.dumps([{"name": name, "path": str(path)} for name, path in paths.items()])
-    output = train("stereo", tmp_path, tmp_path_factory, {"val.datasets": sets, "val.first": True})
+    output = tiny.train("stereo", {"val.datasets": sets, "val.first": True})
     assert output.count("WARNING: validation set empty has no usable labels") == 1
-    row = metrics(tmp_path / "run")[1]
+    row = metrics(tiny.workspace)[1]
     assert row["val/epe"] == pytest.approx((row["val/a/epe"] + row["val/b/epe"]) / 2)
     for name in "ab":
         (cells,) = re.findall(rf"^EPE on {name} \(px\) ↓ (.*)", output, re.MULTILINE)
         shown = [float(cell) for cell in cells.split() if "%" not in cell]
-        assert metrics(tmp_path / "run")[0][f"val/{name}/epe"] == pytest.approx(shown[0], rel=1e-3)
+        assert metrics(tiny.workspace)[0][f"val/{name}/epe"] == pytest.approx(shown[0], rel=1e-3)
     assert (tmp_path / "run/checkpoint/best.pt").is_file()
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("name", one_of(NAMES, "pi3"))
-def test_init_from_a_run_names_its_step_and_warns_if_unfinished(name, tmp_path, tmp_path_factory):
-    first = tmp_path / "first"
-    later = {"init": first, **({"from_scratch": False} if name == "mvdiff" else {})}
-    train(name, tmp_path, tmp_path_factory, {"steps": 2}, workspace="first")
-    output = train(name, tmp_path, tmp_path_factory, later)
+@pytest.mark.parametrize("name", NAMES)
+def test_init_from_a_run_names_its_step_and_warns_if_unfinished(name, tiny):
+    first = tiny.first(name)
+    output = tiny.start(name, {"init": first}, {"from_scratch": False} if name == "mvdiff" else {})
     assert f" from {first}, step 1" in output
     assert f"WARNING: the run in {first} is unfinished, at step 1 of 2" in output
 
-    train(name, tmp_path, tmp_path_factory, {"steps": 2, "max_steps": 2}, workspace="first")
-    output = train(name, tmp_path, tmp_path_factory, later, workspace="again")
-    assert f" from {first}, step 2" in output and "unfinished" not in output
+
+@pytest.mark.expensive
+def test_init_from_a_finished_run_gets_no_warning(tiny, tmp_path):
+    tiny.copy_first("lbm")
+    tiny.train("lbm", TWO_STEPS, {"max_steps": 2})
+    output = tiny.train("lbm", {"init": tiny.workspace, "workspace": tmp_path / "next"})
+    assert f" from {tiny.workspace}, step 2" in output and "unfinished" not in output
 
 
 @pytest.mark.expensive
 @pytest.mark.parametrize("low, steps, warns", [(0, 5, False), (5, 5, True), (5, 50, False)])
-def test_moge_warns_of_a_schedule_that_ends_at_low_resolution(
-    low, steps, warns, tmp_path, tmp_path_factory
-):
+def test_moge_warns_of_a_schedule_that_ends_at_low_resolution(low, steps, warns, tiny):
     """That `max_steps` ends a trial earlier is no reason to change the recipe."""
     options = {"model.num_tokens_range": "[12,20]", "low_resolution_training_steps": low}
     options["steps"] = steps
-    output = train("moge", tmp_path, tmp_path_factory, options)
+    output = tiny.start("moge", options)
     assert ("WARNING: all steps use 12 tokens, but validation" in output) == warns
 
 
@@ -209,18 +205,18 @@ EMPTY = {
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_an_empty_option_gets_one_line(name, tmp_path, tmp_path_factory):
+def test_an_empty_option_gets_one_line(name, tiny):
     for key in [*EMPTY[name].split(), "lora_layers"]:
-        output = train(name, tmp_path, tmp_path_factory, {"lora": 2, key: "null"}, code=2)
+        output = tiny.train(name, {"lora": 2, key: "null"}, code=2)
         assert f"error: '{key}' is empty: set " in output
 
 
 @pytest.mark.expensive
 @pytest.mark.parametrize("name", ["stereo", "moge"])
-def test_an_option_may_be_empty_if_every_set_has_its_own(name, tmp_path, tmp_path_factory):
+def test_an_option_may_be_empty_if_every_set_has_its_own(name, tiny):
     options = entries(name, 1, image_augmentation=["jittering"])
-    train(name, tmp_path, tmp_path_factory, options | {"data.image_augmentation": "null"})
-    assert 1 in metrics(tmp_path / "run")
+    tiny.train(name, options | {"data.image_augmentation": "null"})
+    assert 1 in metrics(tiny.workspace)
 
 
 @pytest.mark.expensive

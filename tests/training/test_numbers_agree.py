@@ -7,7 +7,8 @@ import numpy as np
 import pytest
 from repetitions import one_of
 from runs import ROOT, log_of, once, script
-from systems import NAMES, SYSTEMS, tiny_data
+from short_runs import Tiny
+from systems import NAMES, tiny_data
 
 from common.runtime.bars import progress_bar
 from common.scoring.history import Measure, Progress, Result
@@ -64,17 +65,16 @@ def test_mvdiff_counts_and_draws_meshes(tmp_path, tmp_path_factory):
     source = tiny_data(tmp_path_factory, "mvdiff") / "000"
     for number, name in enumerate(["a_pose0", "b_pose0", "b_pose1", "c_pose0", "c_pose1"]):
         shutil.copytree(source / f"0000{number}", tmp_path / "data" / name)
-    options = {"max_steps": 1, "workers": 0, "val.objects": 4, "val.steps": 1, "val.drawn": 2}
-    output = script(*SYSTEMS["mvdiff"].words(tmp_path / "data", tmp_path / "run", options))
+    options = {"data.root": tmp_path / "data", "val.objects": 4, "val.steps": 1, "val.drawn": 2}
+    output = Tiny(tmp_path, tmp_path_factory).train("mvdiff", options)
     assert "1 object for training, 4 objects from 2 meshes held out" in output
     assert "only 4 validation objects from 2 meshes; use at least 10 meshes" in output
 
 
 @pytest.mark.expensive
 def test_pi3_counts_sequences(tmp_path, tmp_path_factory):
-    options = {"max_steps": 1, "workers": 0, "val.samples.tartanair": 3}
-    words = SYSTEMS["pi3"].words(tiny_data(tmp_path_factory, "pi3"), tmp_path / "run", options)
-    assert "\n3 validation samples from 1 sequence" in script(*words)
+    output = Tiny(tmp_path, tmp_path_factory).train("pi3", {"val.samples.tartanair": 3})
+    assert "\n3 validation samples from 1 sequence" in output
 
 
 @pytest.mark.expensive
@@ -100,6 +100,7 @@ def test_the_card_has_the_score_of_the_table_and_the_folder_its_licences(
     words = f"--config lbm/configs/own.yaml --init base --data {data}/movi_f --steps 1 --workers 0"
     words += f" --val {data}/tapvid_davis.pkl --data.replay 0 --data.check false --data.frames 2"
     words += f" --data.points 8 --data.min_points 4 --workspace {tmp_path}/run"
+    words += " --model.input_size [64,96]"
     table = script("lbm/train.py", *words.split())
     output = script("lbm/tools/convert.py", "-i", tmp_path / "run", "-o", f"{tmp_path}/shared/")
     card = (tmp_path / "shared/README.md").read_text(encoding="utf-8")

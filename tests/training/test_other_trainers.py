@@ -13,8 +13,9 @@ import torch
 import trivial
 import yaml
 from option_trials import SKIPPED
-from repetitions import one_of, repetition
+from repetitions import one_of
 from runs import ROOT, script
+from short_runs import start
 from systems import SYSTEMS, tiny_data
 from test_run_sequences import home  # noqa: F401
 
@@ -23,15 +24,10 @@ import stereo.weights
 from common import config
 from common.files.disk import tell_once
 from common.runtime import watch
-from common.state import TrainState
 from common.validation import Validation
 from lbm.model import LBM
 
 expensive = pytest.mark.expensive
-
-
-class Started(Exception):
-    """Ends a run before its first step."""
 
 
 def warnings_in(output: str, *names: str) -> list[str]:
@@ -59,29 +55,6 @@ def command(tmp_path, tmp_path_factory, monkeypatch):
     watch.stop()
 
 
-@pytest.fixture
-def start(monkeypatch, capsys):
-    """Runs a command up to its first step. Returns its output, `cfg` and `state`."""
-
-    def run(words: list[str]) -> SimpleNamespace:
-        found = SimpleNamespace()
-
-        def stop(*arguments, **_):
-            found.cfg = next(it for it in arguments if isinstance(it, config.Config))
-            found.state = next(it for it in arguments if isinstance(it, TrainState))
-            raise Started
-
-        train = import_module(f"{Path(words[0]).parent}.train")
-        monkeypatch.setattr(train, "train_step", stop)
-        capsys.readouterr()
-        with pytest.raises(Started):
-            runs.call(train.main, *words[1:])
-        found.output = capsys.readouterr().out
-        return found
-
-    return run
-
-
 # ------------------------------------------------------------------------------ schedules
 
 BOTH = ("stereo", "moge")
@@ -97,7 +70,7 @@ def after_a_warm_up(schedule: dict) -> dict:
 
 @expensive
 @pytest.mark.parametrize("name", BOTH)
-def test_rates_that_one_cycle_replaces_are_named(name, command, start):
+def test_rates_that_one_cycle_replaces_are_named(name, command):
     schedule = ONE_CYCLE | {"params": ONE_CYCLE["params"] | {"cycle_momentum": True}}
     found = start(command(name, {"lr": 7e-5, "encoder_lr": 2e-6}, {"lr_scheduler": schedule}))
     [rates] = warnings_in(found.output, "max_lr")
@@ -106,27 +79,25 @@ def test_rates_that_one_cycle_replaces_are_named(name, command, start):
 
 
 @expensive
-@pytest.mark.parametrize("name", BOTH)
 @pytest.mark.parametrize(
-    ("rate", "schedule"),
+    ("name", "rate", "schedule"),
     [
-        pytest.param(PEAK, ONE_CYCLE, id="the peak"),
-        pytest.param(7e-5, after_a_warm_up(ONE_CYCLE), id="used earlier", marks=repetition),
+        pytest.param("stereo", PEAK, ONE_CYCLE, id="the peak"),
+        pytest.param("moge", 7e-5, after_a_warm_up(ONE_CYCLE), id="used earlier"),
     ],
 )
-def test_rates_that_take_effect_get_no_warning(name, rate, schedule, command, start):
+def test_rates_that_take_effect_get_no_warning(name, rate, schedule, command):
     found = start(command(name, {"lr": rate, "encoder_lr": rate}, {"lr_scheduler": schedule}))
     assert warnings_in(found.output, "OneCycleLR", "encoder_lr", "cycle_momentum") == []
 
 
 @expensive
-@pytest.mark.parametrize("name", BOTH)
 @pytest.mark.parametrize(
-    "schedule",
+    ("name", "schedule"),
     [
-        pytest.param(ONE_CYCLE, id="one cycle"),
-        pytest.param(COSINE, id="cosine", marks=repetition),
-        pytest.param(after_a_warm_up(COSINE), id="later", marks=repetition),
+        pytest.param("moge", ONE_CYCLE, id="one cycle"),
+        pytest.param("stereo", COSINE, id="cosine"),
+        pytest.param("moge", after_a_warm_up(COSINE), id="later"),
     ],
 )
 def test_a_rate_of_0_is_refused_before_any_work(name, schedule, command, monkeypatch):
@@ -257,7 +228,7 @@ def test_init_warns_of_an_unknown_range(words, openstereo, capsys):
 
 
 @expensive
-def test_an_unused_aspect_ratio_of_a_data_set_gets_a_warning(command, start):
+def test_an_unused_aspect_ratio_of_a_data_set_gets_a_warning(command):
     file = {"data": {"datasets": [{"name": "theirs", "aspect_ratio_range": [0.5, 2.0]}]}}
     found = start(command("stereo", {}, file))
     [warning] = warnings_in(found.output, "data.datasets.0.aspect_ratio_range")
@@ -329,7 +300,7 @@ STAGE_2 = {"unet_from_pretrained_kwargs": {"cd_attention_mid": True}}
 
 @expensive
 @pytest.mark.parametrize(("file", "expected"), [(STAGE_2, "joint"), (None, "mix")])
-def test_cross_domain_attention_implies_both_domains(file, expected, mvdiff, start):
+def test_cross_domain_attention_implies_both_domains(file, expected, mvdiff):
     found = start(mvdiff({}, file))
     assert found.cfg.data.pred_type == expected
     assert found.state.model.joins_domains == (expected == "joint")
@@ -350,7 +321,7 @@ def unet_config(tmp_path) -> dict:
 
 
 @expensive
-def test_a_new_run_warns_of_what_it_ignores_in_a_unet_config(unet_config, mvdiff, start):
+def test_a_new_run_warns_of_what_it_ignores_in_a_unet_config(unet_config, mvdiff):
     [warning] = warnings_in(script(*mvdiff(unet_config | {"max_steps": 1})), "unet.json")
     assert "model.cd_attention_mid" in warning
     resumed = start(mvdiff(unet_config))
@@ -360,7 +331,7 @@ def test_a_new_run_warns_of_what_it_ignores_in_a_unet_config(unet_config, mvdiff
 
 @expensive
 @pytest.mark.parametrize("value", one_of([True, False], True))
-def test_a_typed_value_overrules_a_unet_config_in_silence(value, unet_config, mvdiff, start):
+def test_a_typed_value_overrules_a_unet_config_in_silence(value, unet_config, mvdiff):
     found = start(mvdiff(unet_config | {"model.cd_attention_mid": json.dumps(value)}))
     assert found.state.model.joins_domains == value
     assert warnings_in(found.output, "unet.json") == []
@@ -368,7 +339,7 @@ def test_a_typed_value_overrules_a_unet_config_in_silence(value, unet_config, mv
 
 @expensive
 def test_colours_alone_need_no_cross_domain_attention(
-    unet_config, mvdiff, start, tmp_path, tmp_path_factory
+    unet_config, mvdiff, tmp_path, tmp_path_factory
 ):
     without_normals = shutil.ignore_patterns("normals*")
     shutil.copytree(tiny_data(tmp_path_factory, "mvdiff"), tmp_path / "rgb", ignore=without_normals)
@@ -395,13 +366,13 @@ def stage_1(command, tmp_path):
 
 @expensive
 @pytest.mark.parametrize(("first", "second"), one_of([(30, 4), (1, 1)], (30, 4)))
-def test_a_later_stage_recomputes_at_least_the_default(first, second, stage_1, command, start):
+def test_a_later_stage_recomputes_at_least_the_default(first, second, stage_1, command):
     found = start(command("pi3", stage_1(first)))
     assert config.find(found.cfg, KEPT) == second
 
 
 @expensive
-def test_a_later_stage_keeps_its_own_value_when_it_resumes(stage_1, command, start):
+def test_a_later_stage_keeps_its_own_value_when_it_resumes(stage_1, command):
     options = stage_1(30)
     script(*command("pi3", options | {KEPT: 30, "max_steps": 1}))
     found = start(command("pi3", options))

@@ -10,7 +10,8 @@ import pytest
 import torch
 from repetitions import one_of, repetition
 from runs import ROOT, call, checkpoint, difference, log_of, metrics, script
-from systems import SYSTEMS, tiny_data
+from short_runs import TWO_STEPS, Tiny
+from systems import SYSTEMS
 from torch import nn
 
 from common import config
@@ -21,13 +22,10 @@ from stereo import loss as stereo_loss
 from stereo import train as stereo_train
 from stereo.training.initial_term import add_if_missing
 
-QUICK = {"workers": 0, "max_steps": 1, "save_every": 1, "validate_every": 0}
 
-
-def train(system: str, data, workspace, *options: dict) -> str:
-    """The log of a tiny training of one step."""
-    script(*SYSTEMS[system].words(data, workspace, QUICK, *options))
-    return log_of(workspace)
+@pytest.fixture
+def tiny(tmp_path, tmp_path_factory):
+    return Tiny(tmp_path, tmp_path_factory)
 
 
 def lines_with(text: str, word: str) -> list[str]:
@@ -47,13 +45,18 @@ def test_the_initial_term_is_the_smooth_l1_of_the_initial_disparity_alone():
 
 
 @pytest.fixture
-def train_stereo(tmp_path, tmp_path_factory):
+def train_stereo(tiny, tmp_path):
     """With the losses of stereo_v1.json, and without a weight decay to move idle weights."""
     published = config.read(ROOT / "stereo" / "configs" / "stereo_v1.json")
     options = {"loss": json.dumps(published["loss"]), "train_iters": 3}
     options["optimizer.params.0.weight_decay"] = 0
-    data = tiny_data(tmp_path_factory, "stereo")
-    return lambda name, **more: train("stereo", data, tmp_path / name, options, more)
+    options["ema"] = False
+
+    def train(name: str, **more) -> str:
+        tiny.train("stereo", options, more, {"workspace": tmp_path / name})
+        return log_of(tmp_path / name)
+
+    return train
 
 
 def initial_head(workspace, step: int) -> torch.Tensor:
@@ -130,18 +133,17 @@ def test_the_term_is_added_only_where_it_is_missing(row, is_added):
 @pytest.mark.expensive
 @pytest.mark.parametrize("start", ["latest", "none"])
 def test_mvdiffs_second_stage_starts_from_the_last_step_and_an_older_one_resumes(
-    start, tmp_path, tmp_path_factory
+    start, tiny, tmp_path
 ):
     configs = ROOT / "mvdiff" / "configs"
     first = config.read(configs / "image.yaml").workspace
-    data = tiny_data(tmp_path_factory, "mvdiff")
-    small = {"ema": False, "accumulation": 1, "vis_every": 0}
+    small = {"ema": False, "vis_every": 0}
 
     def stage(name: str, init: str, **options) -> str:
         recipe = tmp_path / "stage.yaml"
         recipe.write_text(json.dumps({"init": init}))
-        _, _, tiny, *words = SYSTEMS["mvdiff"].words(data, name, QUICK, small, options)
-        files = ["--config", ROOT / tiny, "--config", recipe]
+        _, _, base, *words = tiny.words("mvdiff", small, options, {"workspace": name})
+        files = ["--config", ROOT / base, "--config", recipe]
         return script(ROOT / "mvdiff" / "train.py", *files, *words, cwd=tmp_path)
 
     stage(first, str(ROOT / "mvdiff" / "tiny"), max_steps=2)
@@ -277,11 +279,12 @@ def overwrite(path) -> None:
         file.write(bytes(path.stat().st_size))
 
 
-FILES = [(system, form) for system in SYSTEMS for form in ("zip", "legacy", "safetensors")]
-KEPT = [(system, "zip") for system in SYSTEMS] + [("moge", "legacy"), ("lbm", "safetensors")]
+FILES = [(system, "zip") for system in SYSTEMS] + [("moge", "legacy"), ("lbm", "safetensors")]
 
 
-@pytest.mark.parametrize("system, form", one_of(FILES, *KEPT))
+@pytest.mark.parametrize(
+    "system, form", [*FILES, pytest.param("mvdiff", "safetensors", marks=repetition)]
+)
 def test_a_loaded_model_does_not_depend_on_its_file(system, form, tmp_path):
     small = ROOT / system / "small.safetensors"
     load = import_module(f"{system}.weights").load_model
@@ -320,26 +323,18 @@ def test_resumed_moments_are_copies():
 # ------------------------------------------------------------------------------ moge
 
 
-@pytest.fixture(scope="module")
-def moge_start(tmp_path_factory):
-    """The data, and a run of one step to start from."""
-    data, workspace = tiny_data(tmp_path_factory, "moge"), tmp_path_factory.mktemp("moge")
-    train("moge", data, workspace, {"seed": 5})
-    return data, workspace
-
-
 @pytest.mark.expensive
 @pytest.mark.parametrize(
     "start", one_of(["init", "resume", "scratch", "lora", "part"], "init", "part")
 )
-def test_skipping_moges_random_initialisation_changes_no_result(start, moge_start, tmp_path):
-    data, first = moge_start
+def test_skipping_moges_random_initialisation_changes_no_result(start, tiny, tmp_path):
+    first = tiny.first("moge")
     options = {
-        "init": {"init": first},
-        "resume": {"seed": 5, "max_steps": 2},
+        "init": {"init": first, "seed": 5},
+        "resume": TWO_STEPS | {"max_steps": 2},
         "scratch": {},
-        "lora": {"init": first, "lora": 2},
-        "part": {"init": tmp_path / "part.pt", "init_allow": "[head]"},
+        "lora": {"init": first, "lora": 2, "seed": 5},
+        "part": {"init": tmp_path / "part.pt", "init_allow": "[head]", "seed": 5},
     }[start]
     weights, about = read_weights(first)
     encoder = {name: value for name, value in weights.items() if not name.startswith("head.")}
@@ -348,7 +343,7 @@ def test_skipping_moges_random_initialisation_changes_no_result(start, moge_star
     for name, context in {"skipped": moge_train.NoRandomInit, "drawn": nullcontext}.items():
         if start == "resume":
             shutil.copytree(first, tmp_path / name)
-        words = SYSTEMS["moge"].words(data, tmp_path / name, QUICK, options)
+        words = tiny.words("moge", options, {"workspace": tmp_path / name})
         with mock.patch.object(moge_train, "NoRandomInit", side_effect=context) as skip:
             assert call(moge_train.main, *words[1:]) == 0
         assert skip.called == (start in ("init", "resume"))

@@ -8,8 +8,9 @@ from types import SimpleNamespace
 import pytest
 import torch
 from repetitions import one_of, repetition
-from runs import ROOT, checkpoint, log_of, metrics, parts_table, script
-from systems import NAMES, SYSTEMS, tiny_data
+from runs import ROOT, checkpoint, log_of, metrics, parts_table
+from short_runs import TWO_STEPS, Tiny
+from systems import NAMES, SYSTEMS
 from torchvision.models import resnet18
 
 import moge.eval
@@ -26,26 +27,18 @@ from common.zoo.origins import origins_of
 from stereo.model import FoundationStereo
 from stereo.weights import BRANCHES, build_model
 
-SHORT = {"max_steps": 1, "workers": 0, "save_every": 1, "accumulation": 1}
 WIDE = {"model.backbone_dim": 256, "lr": 0}  # lbm with the shape of ResNet-18
-EDGENEXT = {"model.cnn_dims": "[48,96,160,304]", "model.cnn_depths": "[3,3,9,3]"}
+EDGENEXT = {"model.cnn_dims": "[48,96,160,304]", "model.cnn_depths": "[3,3,9,3]", "ema": False}
 
 
 @pytest.fixture
-def train(tmp_path, tmp_path_factory):
-    """Runs a system's tiniest training in tmp_path/run. Returns its output and table of parts."""
-
-    def run(name, *options, code=0):
-        data = tiny_data(tmp_path_factory, name)
-        output = script(*SYSTEMS[name].words(data, tmp_path / "run", SHORT, *options), code=code)
-        logged = [] if code else log_of(tmp_path / "run").splitlines()
-        return output + "\n".join(filter(parts_table, logged))
-
-    return run
+def tiny(tmp_path, tmp_path_factory):
+    return Tiny(tmp_path, tmp_path_factory)
 
 
-def starts(output: str) -> dict[str, str]:
-    return {part: it.removeprefix("loaded from ") for part, *_, it in parts_table(output)}
+def starts(workspace) -> dict[str, str]:
+    rows = parts_table(log_of(workspace))
+    return {part: it.removeprefix("loaded from ") for part, *_, it in rows}
 
 
 def forget(workspace, key: str) -> None:
@@ -70,56 +63,51 @@ RANDOM = {
 
 @pytest.mark.expensive
 @pytest.mark.parametrize("name", one_of(NAMES, "pi3", "mvdiff"))
-def test_every_run_names_the_weights_of_each_part(name, train):
+def test_every_run_names_the_weights_of_each_part(name, tiny):
     others = ["autoencoder", "image encoder"] if name == "mvdiff" else []
     frozen = dict.fromkeys(others, "mvdiff/tiny")
-    output = train(name)
-    assert starts(output) == dict.fromkeys(RANDOM[name], "new") | frozen
-    assert [part for part, _, rate, _ in parts_table(output) if rate == "frozen"] == others
-    resumed = starts(train(name, {"max_steps": 2}))
+    first = tiny.first(name)
+    assert starts(first) == dict.fromkeys(RANDOM[name], "new") | frozen
+    assert [part for part, _, rate, _ in parts_table(log_of(first)) if rate == "frozen"] == others
+    tiny.copy_first(name)
+    tiny.start(name, TWO_STEPS, {"max_steps": 2})
+    resumed = starts(tiny.workspace)
     assert all(resumed.pop(part).endswith("/run/pipeline") for part in others)
     assert resumed == dict.fromkeys(RANDOM[name], "step 1")
 
 
 @pytest.mark.expensive
 @pytest.mark.parametrize("name", one_of(["lbm", "stereo", "moge", "pi3"], "moge"))
-def test_the_table_has_the_optimizers_rates(name, train, tmp_path):
+def test_the_table_has_the_optimizers_rates(name, tiny, tmp_path):
     encoder, *others = RANDOM[name]
-    rows = parts_table(train(name, {"lr": 3e-4, "encoder_lr": 2e-5}))
-    rates = {part: rate for part, _, rate, _ in rows}
+    tiny.start(name, {"lr": 3e-4, "encoder_lr": 2e-5})
+    rates = {part: rate for part, _, rate, _ in parts_table(log_of(tiny.workspace))}
     assert (rates[encoder], rates[others[-1]]) == ("2e-05", "0.0003")
-    output = train(name, {"freeze_encoder": "true", "workspace": tmp_path / "frozen"})
+    output = tiny.start(name, {"freeze_encoder": "true", "workspace": tmp_path / "frozen"})
     assert f"WARNING: newly initialised weights are frozen in: {encoder}" in output
 
 
 @pytest.mark.expensive
-def test_parts_that_init_lacks_are_called_new(train, tmp_path):
-    train("pi3")
-    first = (tmp_path / "run").rename(tmp_path / "first")
-    found = starts(train("pi3", {"init": first, "model.train_conf": "true", "sky.ckpt": "null"}))
-    assert found == dict.fromkeys(RANDOM["pi3"], str(first)) | {"confidence head": "new"}
-
-
-@pytest.mark.expensive
-def test_a_part_that_is_half_new_has_two_rows(train, tmp_path):
-    train("lbm")
-    first = (tmp_path / "run").rename(tmp_path / "first")
-    output = train("lbm", {"init": first, "model.num_layers": 3, "init_allow": "['*']"})
-    origins = [origin for part, *_, origin in parts_table(output) if part == "transformer"]
+def test_a_part_that_is_half_new_has_two_rows(tiny):
+    first = tiny.first("lbm")
+    tiny.train("lbm", {"init": first, "model.num_layers": 3, "init_allow": "['*']"})
+    rows = parts_table(log_of(tiny.workspace))
+    origins = [origin for part, *_, origin in rows if part == "transformer"]
     assert origins == [f"loaded from {first}", "new"]
 
 
 @pytest.mark.expensive
-def test_lbm_starts_from_imagenet_and_resumes_without_it(train, tmp_path, monkeypatch):
+def test_lbm_starts_from_imagenet_and_resumes_without_it(tiny, tmp_path, monkeypatch):
     resnet = resnet18()
     torch.save(resnet.state_dict(), tmp_path / "resnet.pt")
     with monkeypatch.context() as patch:
         patch.setattr(hub, "download", {"timm/resnet18.tv_in1k": tmp_path / "resnet.pt"}.get)
-        assert starts(train("lbm", WIDE))["ResNet"] == "timm/resnet18.tv_in1k"
-    weights = checkpoint(tmp_path / "run", 1)["model"]
+        tiny.train("lbm", WIDE)
+    assert starts(tiny.workspace)["ResNet"] == "timm/resnet18.tv_in1k"
+    weights = checkpoint(tiny.workspace, 1)["model"]
     assert torch.equal(weights["backbone.layer3.1.conv2.weight"], resnet.layer3[1].conv2.weight)
     monkeypatch.setattr(hub, "download", None)
-    output = train("lbm", WIDE, {"max_steps": 2})
+    output = tiny.start("lbm", WIDE, {"max_steps": 2})
     assert "resumed at step 1" in output and "random" not in output
 
 
@@ -132,15 +120,16 @@ def test_lbm_starts_from_imagenet_and_resumes_without_it(train, tmp_path, monkey
     ],
 )
 def test_without_internet_and_runs_that_began_at_random(
-    name, options, file, switch, train, tmp_path, monkeypatch
+    name, options, file, switch, tiny, tmp_path, monkeypatch
 ):
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path / "empty"))
-    line = train(name, options, code=2).splitlines()[-1]
+    line = tiny.train(name, options, code=2).splitlines()[-1]
     assert line.startswith("error: ") and f"--{file}" in line and f"--{switch}" in line
-    assert set(starts(train(name, options, {switch: "true"})).values()) == {"new"}
-    forget(tmp_path / "run", switch)
-    for step in (2, 3):
-        assert "this run started with a random" in train(name, options, {"max_steps": step})
+    tiny.train(name, options, {switch: "true"})
+    assert set(starts(tiny.workspace).values()) == {"new"}
+    forget(tiny.workspace, switch)
+    for step, launch in ((2, tiny.train), (3, tiny.start)):
+        assert "this run started with a random" in launch(name, options, {"max_steps": step})
         assert config.read(tmp_path / "run" / "config.yaml")[switch] is True
 
 
@@ -160,7 +149,7 @@ def test_stereo_fetches_the_edgenext_beside_a_file_for_the_vit(tmp_path, monkeyp
 
 
 @pytest.mark.expensive
-def test_a_moge_run_keeps_the_zoom_that_it_began_with(train, tmp_path, tmp_path_factory):
+def test_a_moge_run_keeps_the_zoom_that_it_began_with(tiny, tmp_path):
     entries = moge.train.parse(["--config", "moge/configs/v1.json"]).data.datasets
     assert [entry.fov_range_relative for entry in entries] == [[0.5, 1.0]] * 3
     today = entries[1] | {"label_type": "synthetic"}
@@ -168,7 +157,7 @@ def test_a_moge_run_keeps_the_zoom_that_it_began_with(train, tmp_path, tmp_path_
 
     def zoom_after(step, entry, **options):
         (tmp_path / "data.json").write_text(json.dumps({"data": {"datasets": [entry]}}))
-        output = train("moge", {"config": tmp_path / "data.json", "max_steps": step}, options)
+        output = tiny.train("moge", {"config": tmp_path / "data.json", "max_steps": step}, options)
         stored = config.read(tmp_path / "run" / "config.yaml").data.datasets[0]
         return stored.get("fov_range_relative"), "as when this run started" in output
 
@@ -201,11 +190,13 @@ def test_own_yaml_of_pi3_keeps_a_file_of_the_published_weights(tmp_path, monkeyp
 
 
 @pytest.mark.expensive
-def test_the_confidence_stage_is_chosen_by_its_own_loss(train, tmp_path):
-    train("pi3")
-    first = (tmp_path / "run").rename(tmp_path / "first")
+def test_the_confidence_stage_has_a_new_head_and_is_chosen_by_its_loss(tiny, tmp_path):
+    first = tiny.first("pi3")
     stage = {"init": first, "model.train_conf": "true", "sky.ckpt": "null", "val.first": "false"}
-    train("pi3", SYSTEMS["pi3"].validate, stage, {"max_steps": 6, "lr": 1e-3})
+    options = {"max_steps": 6, "save_every": 2, "lr": 1e-3}
+    tiny.train("pi3", SYSTEMS["pi3"].validate, stage, options)
+    loaded = dict.fromkeys(RANDOM["pi3"], str(first))
+    assert starts(tiny.workspace) == loaded | {"confidence head": "new"}
     rows = metrics(tmp_path / "run")
     assert len({rows[step]["val/point_error"] for step in (2, 4, 6)}) == 1
     assert min((2, 4, 6), key=lambda step: rows[step]["val/loss/confidence"]) == 6
@@ -213,12 +204,12 @@ def test_the_confidence_stage_is_chosen_by_its_own_loss(train, tmp_path):
 
 
 @pytest.mark.expensive
-def test_without_a_score_that_can_change_the_last_weights_count(train, tmp_path):
+def test_without_a_score_that_can_change_the_last_weights_count(tiny, tmp_path):
     """Pi3X's layers for known cameras: the validation gives it images alone."""
     x = {"model.network": "pi3x", "model.train_conf": "true", "conf_freeze": "false"}
     x |= {"model.metric_dim": 16, "model.metric_heads": 1, "model.conv_widths": "[32,32,32]"}
     x |= {"sky.ckpt": "null", "lora": 2, "lora_layers": "['pose_inject_blk.*']", "max_steps": 4}
-    assert "the final weights" in train("pi3", SYSTEMS["pi3"].validate, x)
+    assert "the final weights" in tiny.train("pi3", SYSTEMS["pi3"].validate, x)
     assert read_weights(tmp_path / "run")[1]["step"] == 4
 
 

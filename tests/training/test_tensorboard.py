@@ -11,7 +11,9 @@ import pytest
 import runs
 import torch
 from repetitions import one_of
+from short_runs import NARROW
 from systems import NAMES, SYSTEMS, tiny_data
+from ten_loops import watched
 from tensorboard.backend.event_processing.event_file_loader import LegacyEventFileLoader
 from test_common_log import Counts, lines, started, state
 from test_common_validation import Run
@@ -121,6 +123,7 @@ def test_the_log_of_two_ranks_finds_wrong_ground_truth_and_a_slow_rank(tmp_path,
         offset = 60 if number == 2 else 0
         np.save(root / "disparity" / f"{number}.npy", read_truth(pair, "left") + offset)
     options = {"max_steps": 8, "log_every": 2, "save_every": 0, "data.max_disparity": 400}
+    options["ema"] = False
     words = SYSTEMS["stereo"].words(tmp_path, tmp_path / "run", QUICK, options)
     (tmp_path / "slow.py").write_text(SLOW_SECOND_RANK)
     runs.run(tmp_path / "slow.py", *words[1:], ranks=2)
@@ -136,12 +139,12 @@ def test_the_log_of_two_ranks_finds_wrong_ground_truth_and_a_slow_rank(tmp_path,
 
 @pytest.mark.expensive
 @pytest.mark.parametrize("name", one_of(NAMES, "moge"))
-def test_every_trainer_logs_the_same_answers(name, tmp_path, tmp_path_factory):
-    system, root = SYSTEMS[name], tiny_data(tmp_path_factory, name)
-    options = {"validate_every": 2, "vis_every": 1, "max_steps": 3, "accumulation": 2}
-    options |= {"num_vis_images": 1} if name in ("moge", "stereo") else {}
-    output = runs.script(*system.words(root, tmp_path, system.validate, QUICK, options))
-    rows = runs.metrics(tmp_path)
+def test_every_trainer_logs_the_same_answers(name, tmp_path_factory):
+    """Three steps of two micro-batches. All are drawn; the last two are saved and validated."""
+    root = tiny_data(tmp_path_factory, name)
+    workspace = watched(tmp_path_factory, f"{name}.train", "validated").workspace
+    output = runs.log_of(workspace)
+    rows = runs.metrics(workspace)
     first = min(rows[3])
     assert first.startswith("best/") and rows[2][first] == rows[2][first.replace("best", "val")]
     assert rows[3]["loss_max"] > rows[3]["loss/loss"] and rows[3]["worst_batch"]["step"] == 3
@@ -162,6 +165,7 @@ def test_a_mixture_has_a_loss_for_each_set(name, tmp_path, tmp_path_factory):
         entry = {"path": str(root), "label_type": "synthetic"}
     options = {"data.datasets": json.dumps([entry | {"name": "a"}] * 2)}
     options |= {"data.replay": 0.3, "data.replay_from": entry["path"], "max_steps": 1}
+    options |= NARROW.get(name, {})
     options |= {"batch_size" if name == "moge" else "accumulation": 8}
     runs.script(*SYSTEMS[name].words(root, tmp_path, QUICK, options))
     (row,) = lines(tmp_path)
