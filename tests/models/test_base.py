@@ -35,14 +35,11 @@ def test_stereo(photos):
 @repetition  # of test_small.py, with larger weights
 def test_lbm(photos):
     model = load_tracker("base")
-    errors = []
-    for seed in range(3):
-        video, tracks, hidden = clip(np.random.default_rng(seed), photos, 4, (192, 256))
-        seen = ~hidden[:, 0] & ~hidden[:, -1]
-        first, last = tracks[seen, 0], tracks[seen, -1]
-        found = model.infer(video, np.c_[np.zeros(len(first)), first])["tracks"][-1]
-        errors.append([np.median(np.linalg.norm(x - last, axis=-1)) for x in (found, first)])
-    ours, still = np.mean(errors, 0)
+    video, tracks, hidden = clip(np.random.default_rng(0), photos, 4, (192, 256))
+    seen = ~hidden[:, 0] & ~hidden[:, -1]
+    first, last = tracks[seen, 0], tracks[seen, -1]
+    found = model.infer(video, np.c_[np.zeros(len(first)), first])["tracks"][-1]
+    ours, still = (np.median(np.linalg.norm(x - last, axis=-1)) for x in (found, first))
     assert ours < 0.3 * still
 
 

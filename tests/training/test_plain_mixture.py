@@ -2,14 +2,12 @@
 
 import re
 import shutil
-import subprocess
-import sys
 from collections import Counter
 
 import numpy as np
 import pytest
 from repetitions import one_of
-from runs import ROOT
+from runs import ROOT, run
 from test_plain import PLAIN, generated, losses, train
 
 SYSTEMS = ("lbm", "stereo", "moge", "pi3")
@@ -60,8 +58,8 @@ def test_it_trains_with_the_full_augmentation_and_resumes(system, listing, tmp_p
 def test_it_trains_with_workers_that_are_not_forked(system, listing, tmp_path):
     """As on macOS and Windows, and from Python 3.14 on: the samples are pickled."""
     start = f"import multiprocessing, sys; sys.path.append({str(ROOT)!r})\n"
-    main = "multiprocessing.set_start_method('spawn'); plain.TINY['workers'] = 1; plain.main()"
+    main = "multiprocessing.set_start_method('spawn', force=True); plain.TINY['workers'] = 1"
+    main += "; plain.main()"
     (tmp_path / "mix.py").write_text(start + example_for(system).replace("plain.main()", main))
-    words = sys.executable, tmp_path / "mix.py", listing, tmp_path / "out", "--tiny", "--steps", "1"
-    done = subprocess.run(words, capture_output=True, text=True, check=False)
-    assert done.returncode == 0 and len(losses(done.stdout)) == 1, done.stderr
+    output = run(tmp_path / "mix.py", listing, tmp_path / "out", "--tiny", "--steps", 1)
+    assert len(losses(output)) == 1
