@@ -69,7 +69,7 @@ def bare(trainer):
 # ------------------------------------------------------------------------------ own parts
 
 
-@each("moge", repeated=("lbm", "pi3", "mvdiff"))
+@each("moge", repeated=("pi3",))
 def test_an_own_loader_and_scheduler_log_draw_and_resume(trainer):
     use_own_loader(trainer)
     use_scheduler(trainer)
@@ -84,7 +84,7 @@ def test_an_own_loader_and_scheduler_log_draw_and_resume(trainer):
     assert metrics(trainer.project / "resumed")[2]["loss/loss"] > 0
 
 
-@each("lbm")
+@each("lbm", repeated=())
 def test_the_watchdog_spares_a_bare_loop_and_sigterm_saves_it(bare):
     """Steps for twice the timeout follow the validation, which is the first to mark progress."""
     bare.disturb(3, SIGTERM)
@@ -170,7 +170,7 @@ def test_one_of_two_ranks_skips_a_batch(trainer):
     assert trainer.saved("run") == [3]
 
 
-@each("pi3")
+@each("lbm", repeated=())
 def test_a_break_keeps_the_last_save(trainer):
     trainer.after("step += 1", "if step == 1: break")
     trainer.run("run")
@@ -184,7 +184,7 @@ def test_a_continue_in_the_last_step_keeps_its_save(trainer):
     assert trainer.saved("run") == [2]
 
 
-@each("pi3", repeated=("lbm", "moge", "mvdiff"))
+@each("pi3", repeated=("moge",))
 def test_steps_without_any_micro_batch(trainer):
     """Among them the first and the last one."""
     trainer.before("with dist.accumulate(", "if step != 1: continue")

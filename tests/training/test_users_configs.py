@@ -10,6 +10,7 @@ import torch
 import yaml
 from narrow_starts import as_words
 from option_trials import BASELINES, Bench
+from repetitions import long_only
 from runs import ROOT, script
 from systems import NAMES
 from test_shipped_configs import RECIPES, SHIPPED, Recipe
@@ -95,8 +96,8 @@ def test_an_unedited_copy_gets_at_most_one_warning(case, tmp_path):
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("preset", ["small", pytest.param("base", marks=pytest.mark.slow)])
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("preset", ["small", *long_only("base")])
+@pytest.mark.parametrize("name", ["mvdiff", *long_only("lbm", "stereo", "moge", "pi3")])
 def test_warnings_of_a_copied_own_yaml_and_of_a_runs_config(name, preset, bench, fetch, tmp_path):
     if preset == "base":
         fetch("facebook/dinov2-small")
