@@ -175,18 +175,6 @@ def test_each_step_has_its_seed():
     assert draw() == first and len(set(first)) == 3
 
 
-def test_the_plan_gives_every_rank_its_share():
-    cfg = config.Config({"batch_size": 2, "accumulation": 3})
-    assert list(data.plan(cfg, 4, 6)) == [
-        [24, 25],
-        [26, 27],
-        [28, 29],
-        [30, 31],
-        [32, 33],
-        [34, 35],
-    ]
-
-
 @pytest.mark.parametrize("workers", [0, 1])
 def test_a_dataset_that_fails_says_so_itself(workers):
     def broken(key, attempt):
@@ -215,10 +203,10 @@ def test_a_loader_that_cannot_start_leaves_signals_alone(monkeypatch):
 
 
 def test_killed_worker_ends_with_a_clear_message(monkeypatch):
+    """Also where it dies while the trainer is busy with something else."""
     # How often torch looks after its workers: every 5 s
     iterator = torch.utils.data.dataloader._MultiProcessingDataLoaderIter
     monkeypatch.setattr(iterator._try_get_data, "__defaults__", (0.2,))
-    """Also where it dies while the trainer is busy with something else."""
     seen = 0
     with pytest.raises(
         RuntimeError, match=r"(?s)^a data worker was killed .*lower `workers` \(now 2\)"

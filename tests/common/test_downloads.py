@@ -95,7 +95,11 @@ class Handler(BaseHTTPRequestHandler):
         self.answer()
 
     def do_GET(self) -> None:
-        self.wfile.write(self.answer())
+        if not self.server.breaks_off:
+            self.wfile.write(self.answer())
+        elif "Range" not in self.headers:  # a request for the rest gets no answer
+            body = self.answer()
+            self.wfile.write(body[: len(body) // 2])
 
     def answer(self) -> bytes:
         server = self.server
@@ -129,6 +133,7 @@ class Hub(HTTPServer):
         self.files = dict(FILES)
         self.refusals = {}  # {method: (status, headers)}
         self.is_mirror = False
+        self.breaks_off = False
         self.status_of_absent = 404
         self.on_request = lambda: None
 
