@@ -193,7 +193,7 @@ def train(system, tmp_path, tmp_path_factory) -> Callable[..., str]:
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("system", ["mvdiff", *long_only("lbm", "stereo")])
+@pytest.mark.parametrize("system", ["lbm", "mvdiff", *long_only("stereo")])
 def test_a_run_resumes_with_private_initial_weights_and_linked_checkpoints(system, train, tmp_path):
     if system == "mvdiff":
         shutil.copytree(runs.ROOT / "mvdiff/tiny", tmp_path / "home/first")
