@@ -3,32 +3,42 @@
 import base64
 import io
 import json
+from unittest import mock
 
+import cv2
+import DracoPy
 import numpy as np
 import pytest
 import trimesh
 from PIL import Image
+from runs import call
 
-from synth import meshes, raster
+from synth import meshes, mvdiff, raster
+from synth.__main__ import main
 from synth.polygons import face_normals, unit
 from synth.scene import Camera, look_at
 
 SQUARE = np.float32([(-1, -1, 0), (1, -1, 0), (1, 1, 0), (-1, 1, 0)])
 CORNERS = np.float32([(0, 1), (1, 1), (1, 0), (0, 0)])  # glTF counts from the top
 RED, GREEN, BLUE, WHITE = (255, 0, 0), (0, 255, 0), (0, 0, 255), (255, 255, 255)
+PICTURE = Image.fromarray(np.uint8([[RED, GREEN], [BLUE, WHITE]])).resize((64, 64), 0)
+MAPPED = {"POSITION": SQUARE, "TEXCOORD_0": CORNERS}
 
 
-def write_gltf(path, arrays, faces=((0, 1, 2), (0, 2, 3)), material=None, **more):
+def encode(data: bytes) -> str:
+    return "data:application/octet-stream;base64," + base64.b64encode(data).decode()
+
+
+def write_gltf(path, arrays, faces=((0, 1, 2), (0, 2, 3)), material=None, normalized=False, **more):
     """A file with one mesh and a picture: red and green above blue and white."""
-    picture = Image.fromarray(np.uint8([[RED, GREEN], [BLUE, WHITE]])).resize((64, 64), 0)
     png = io.BytesIO()
-    picture.save(png, "png")
-    encode = lambda data: "data:application/octet-stream;base64," + base64.b64encode(data).decode()
+    PICTURE.save(png, "png")
     accessors, views, content = [], [], b""
     for values in [*arrays.values(), np.uint32(faces).reshape(-1, 1)]:
         width = {1: "SCALAR", 2: "VEC2", 3: "VEC3", 4: "VEC4", 16: "MAT4"}[values.shape[1]]
-        kind = {"f": 5126, "I": 5125, "L": 5125, "B": 5121}[values.dtype.char]
+        kind = {"f": 5126, "I": 5125, "L": 5125, "B": 5121, "H": 5123}[values.dtype.char]
         about = {"componentType": kind, "count": len(values), "type": width}
+        about["normalized"] = normalized and kind == 5123
         accessors.append({"bufferView": len(views), **about})
         views.append({"buffer": 0, "byteOffset": len(content), "byteLength": values.nbytes})
         content += values.tobytes()
@@ -161,3 +171,163 @@ def test_notches_stay_open(tmp_path, kind):
     areas = np.linalg.norm(face_normals(mesh.corners), axis=-1) / 2
     assert areas.sum() == pytest.approx(7 + 1)
     assert np.allclose(mesh.normals, [0, 0, 1])
+
+
+@pytest.mark.parametrize("normalized, unit", [(True, 1), (False, 65535)])
+def test_integers_are_fractions_only_if_normalized(tmp_path, normalized, unit):
+    arrays = {"POSITION": np.uint16(65535 * (SQUARE > 0))}
+    arrays["TEXCOORD_0"] = np.uint16(65535 * CORNERS)
+    file = write_gltf(tmp_path / "a.gltf", arrays, material=textured(), normalized=normalized)
+    mesh = meshes.read_mesh(file)
+    assert np.ptp(mesh.corners) == np.ptp(mesh.uv[..., 0]) == unit
+
+
+@pytest.mark.expensive
+def test_compressed_colours_of_16_bits_keep_their_level(tmp_path):
+    colours = np.full((4, 4), 65535 // 5, np.uint16)
+    file = write_gltf(tmp_path / "a.gltf", {"POSITION": SQUARE, "COLOR_0": colours})
+    packed = DracoPy.encode(SQUARE, np.uint32([[0, 1, 2]]), generic_attributes={7: colours})
+    about = json.loads(file.read_text())
+    about["buffers"].append({"uri": encode(packed), "byteLength": len(packed)})
+    about["bufferViews"].append({"buffer": 1, "byteLength": len(packed)})
+    ids = {"POSITION": DracoPy.decode(packed).attributes[-1]["unique_id"], "COLOR_0": 7}
+    draco = {"KHR_draco_mesh_compression": {"bufferView": 3, "attributes": ids}}
+    about["meshes"][0]["primitives"][0]["extensions"] = draco
+    file.write_text(json.dumps(about))
+    mesh = meshes.read_mesh(file)
+    assert np.ptp(mesh.corners) == 2 and mesh.colours == pytest.approx(0.2 ** (1 / 2.2))
+
+
+@pytest.mark.parametrize("kind", ["palette", "moved", "metal"])
+def test_specular_glossiness_keeps_its_colours(tmp_path, kind):
+    (PICTURE.quantize(4) if kind == "palette" else PICTURE.convert("RGBA")).save(tmp_path / "a.png")
+    place = textured({"offset": [0.5 * (kind == "moved"), 0]})["pbrMetallicRoughness"]
+    glossy = {"diffuseTexture": place["baseColorTexture"], "specularFactor": [0.0] * 3}
+    if kind == "metal":
+        glossy = {"diffuseFactor": [0.0, 0, 0, 1], "specularGlossinessTexture": {"index": 0}}
+    material = {"extensions": {"KHR_materials_pbrSpecularGlossiness": glossy}}
+    file = write_gltf(tmp_path / "a.gltf", MAPPED, material=material, images=[{"uri": "a.png"}])
+    expected = [GREEN, RED, WHITE, BLUE] if kind == "moved" else [RED, GREEN, BLUE, WHITE]
+    assert quarters(meshes.read_mesh(file)) == expected
+
+
+@pytest.mark.parametrize("name", ["a b.png", "a%20b.png"])
+def test_a_texture_is_found_with_or_without_escapes(tmp_path, name, capsys):
+    PICTURE.save(tmp_path / name)
+    images = [{"uri": "a%20b.png"}]
+    file = write_gltf(tmp_path / "a.gltf", MAPPED, material=textured(), images=images)
+    assert quarters(meshes.read_mesh(file)) == [RED, GREEN, BLUE, WHITE]
+    assert not capsys.readouterr().out
+
+
+@pytest.mark.parametrize("mirror", [1, -1])
+@pytest.mark.parametrize("sides", [[0, 1], [1, 0], [1]])
+def test_a_face_shows_the_side_that_faces_the_camera(tmp_path, sides, mirror):
+    """Its front is red and its back blue. A back alone is not culled."""
+    arrays = {"POSITION": np.tile(SQUARE, (2, 1))}
+    arrays["COLOR_0"] = np.float32([RED, BLUE]).repeat(4, 0) / 255
+    faces = np.array([[0, 1, 2, 0, 2, 3], [6, 5, 4, 7, 6, 4]])[sides]
+    nodes = [{"mesh": 0, "scale": [mirror, 1, 1]}]
+    mesh = meshes.read_mesh(write_gltf(tmp_path / "a.gltf", arrays, faces, nodes=nodes))
+    assert quarters(mesh) == [RED if 0 in sides else BLUE] * 4
+
+
+@pytest.mark.parametrize("kind", ["gltf", "obj"])
+def test_parts_share_one_texture_and_one_smaller_copy(tmp_path, kind):
+    nodes = [{"mesh": 0, "translation": [x, 0, 0], "scale": [0.5, 1, 1]} for x in (-0.5, 0.5)]
+    scenes = [{"nodes": [0, 1]}]
+    write_gltf(tmp_path / "a.gltf", MAPPED, material=textured(), nodes=nodes, scenes=scenes)
+    PICTURE.save(tmp_path / "a.png")
+    (tmp_path / "a.mtl").write_text("newmtl a\nmap_Kd a.png\nnewmtl b\nKd 1 0 0\nmap_Kd a.png")
+    faces = "usemtl a\nf 1/1 2/2 3/3\nusemtl b\nf 1/1 3/3 4/4"
+    (tmp_path / "a.obj").write_text(f"{OBJ}vt 0 0\nvt 1 0\nvt 1 1\nvt 0 1\n{faces}")
+    mesh = meshes.read_mesh(tmp_path / f"a.{kind}")
+    assert mesh.textures[0] is mesh.textures[1]
+    with mock.patch.object(cv2, "resize", wraps=cv2.resize) as resize:
+        quarters(mesh)
+    assert [it.args[0].shape for it in resize.call_args_list].count((64, 64, 3)) == 1
+
+
+def polygons(form: str, faces, header: str = "") -> bytes:
+    """SQUARE as OFF or PLY, with faces of (corners, colour). header: further lines of a PLY."""
+    rows = [*SQUARE, *([len(corners), *corners, *colour] for corners, colour in faces)]
+    body = "".join(" ".join(map(str, row)) + "\n" for row in rows).encode()
+    if "OFF" in form:
+        return f"{form}4 {len(faces)} 0\n".encode() + body
+    if form != "ascii":
+        order = ">" if "big" in form else "<"
+        body = SQUARE.astype(f"{order}f4").tobytes()
+        for corners, colour in faces:
+            body += bytes([len(corners), *np.array(corners, f"{order}i4").tobytes(), *colour])
+    lines = ["ply", f"format {form} 1.0", "element vertex 4"]
+    lines += [f"property float {axis}" for axis in "xyz"]
+    lines += [f"element face {len(faces)}", "property list uchar int vertex_indices"]
+    lines += [f"property uchar {name}" for name in ("red", "green", "blue") if faces[0][1]]
+    return "\n".join([*lines, f"{header}end_header\n"]).encode() + body
+
+
+@pytest.mark.parametrize("form", ["OFF", "ascii", "binary_little_endian", "binary_big_endian"])
+@pytest.mark.parametrize("last", [(0, 2, 3), (0, 1, 2, 3)])
+def test_every_face_is_read_with_its_colour(tmp_path, form, last, capsys):
+    file = tmp_path / ("a.off" if "OFF" in form else "a.ply")
+    file.write_bytes(polygons(form, [((0, 1, 2), RED)] * 5 + [(last, BLUE)]))
+    mesh = meshes.read_mesh(file, up="z")
+    assert np.array_equal(mesh.corners[0], SQUARE[:3]) and not capsys.readouterr().out
+    assert (255 * mesh.colours == np.array([RED] * 5 + [BLUE] * (len(last) - 2))[:, None]).all()
+
+
+@pytest.mark.parametrize("corners", [(0, 1, 2), (0, 1, 2, 3)])
+def test_edges_stray_lines_and_another_name_for_the_corners_do_no_harm(tmp_path, corners):
+    edge = "element edge 1\nproperty int vertex1\nproperty int vertex2\n"
+    content = polygons("ascii", [(corners, ())], edge) + b"0 1\n"
+    content = content.replace(b"1.0\nelement", b"1.0\nCreated by a scanner\nelement")
+    (tmp_path / "a.ply").write_bytes(content.replace(b"vertex_indices", b"vertex_index"))
+    assert len(meshes.read_mesh(tmp_path / "a.ply").corners) == len(corners) - 2
+
+
+OBJ = "mtllib a.mtl\n" + "".join(f"v {x} {y} {z}\n" for x, y, z in SQUARE)
+QUAD = [((0, 1, 2, 3), ())]
+# {part of the message: (a file, what is replaced in it, by what)}
+LEFT_OUT = {
+    "a texture that is missing": ("a.gltf", b"a.png", b"lost.png"),
+    "has no UV coordinates": ("a.gltf", b"TEXCOORD_0", b"TEXCOORD_1"),
+    "a triangle fan": ("a.gltf", b'ives": [', b'ives": [{"mode": 6, "attributes": {}}, '),
+    "the sparse values": ("a.gltf", b'"VEC3"', b'"VEC3", "sparse": {}'),
+    "the material wood is in none": ("a.obj", b"None", b"wood"),
+    "the face colours": ("a.off", b"4 0 1 2 3", b"4 0 1 2 3 7"),
+    "the texture a.png": ("a.ply", b"end_header", b"comment TextureFile a.png\nend_header"),
+}
+
+
+@pytest.mark.parametrize("words", LEFT_OUT)
+def test_what_is_left_out_is_named(tmp_path, words, capsys):
+    PICTURE.save(tmp_path / "a.png")
+    write_gltf(tmp_path / "a.gltf", MAPPED, material=textured(), images=[{"uri": "a.png"}])
+    (tmp_path / "a.mtl").write_text("newmtl a")
+    (tmp_path / "a.obj").write_text(f"{OBJ}usemtl None\nf 1 2 3 4")
+    (tmp_path / "a.off").write_bytes(polygons("OFF\n", QUAD))
+    (tmp_path / "a.ply").write_bytes(polygons("ascii", QUAD))
+    name, old, new = LEFT_OUT[words]
+    file = tmp_path / name
+    corners = meshes.read_mesh(file).corners
+    assert not capsys.readouterr().out
+    file.write_bytes(file.read_bytes().replace(old, new))
+    assert np.array_equal(meshes.read_mesh(file).corners, corners)
+    assert words in capsys.readouterr().out.partition(f"{file}: ")[2]
+
+
+@pytest.mark.expensive
+def test_bad_models_are_named_and_the_good_one_is_rendered(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    whole = polygons("binary_little_endian", QUAD)
+    files = {"cut.ply": whole[:-3], "page.ply": b"<html>", "odd.ply": whole, "good.ply": whole}
+    for name, content in files.items():
+        (tmp_path / name).write_bytes(content)
+    write_gltf(tmp_path / "a.gltf", MAPPED, extensionsRequired=["EXT_meshopt_compression"])
+    monkeypatch.setattr(mvdiff, "fit", mock.Mock(wraps=meshes.fit))
+    mvdiff.fit.side_effect = [IndexError("unforeseen"), mock.DEFAULT]
+    said = call(main, "mvdiff", "out", "--mesh", "a.gltf", *files, "--scenes=1", "--size=16x16")
+    assert "a.gltf: cannot read EXT_meshopt_compression: export" in said
+    assert "cut.ply: the file is cut short" in said and "page.ply: it has no PLY header" in said
+    assert "odd.ply: unforeseen" in said and "skipped 4 of 5" in said
+    assert json.loads((tmp_path / "out/objects.json").read_text()) == ["good_pose000"]
