@@ -8,7 +8,6 @@ import re
 import shutil
 import sys
 from importlib import import_module
-from itertools import product
 from pathlib import Path
 
 import numpy as np
@@ -18,7 +17,7 @@ import pytest
 import runs
 import stereo_trees
 import torch
-from repetitions import one_of, repetition
+from repetitions import long_only, one_of, repetition
 from runs import ROOT
 from videos import make_video, moving
 
@@ -29,7 +28,7 @@ from common.images import read_image, write_image
 RELEASED = ROOT / "tests" / "released"
 sys.path.append(str(RELEASED))
 import surface
-from archives import find_archive, since
+from archives import all_stored, stored_by
 
 pytestmark = pytest.mark.usefixtures("run_opencv_once")
 
@@ -122,9 +121,13 @@ def label(command: str) -> str:
     return f"{name_of(command)} {' '.join(re.findall(r'--(?:labels|pan|pub|dump_g)|mp4', command))}"
 
 
-def repeated(commands, kept: str) -> list:
-    """Parameters for the commands, of which `make test` runs those that match a pattern."""
-    return one_of(commands, *(each for each in commands if re.search(kept, each)))
+def without(commands, pattern: str) -> list[str]:
+    return [each for each in commands if not re.search(pattern, each)]
+
+
+def in_ci(commands, but: str) -> list:
+    """Parameters for the commands. Those that match a pattern are left to `make test-long`."""
+    return [*without(commands, but), *long_only(*filter(re.compile(but).search, commands))]
 
 
 @pytest.mark.rule
@@ -249,12 +252,7 @@ SHARED = re.compile(
 
 @pytest.mark.expensive
 @pytest.mark.parametrize(
-    "command",
-    [
-        *repeated(FOLDERS, "^(moge|pi3)(?!.*--panorama)"),
-        *(pytest.param(each, marks=pytest.mark.slow) for each in SLOW_FOLDERS),
-    ],
-    ids=label,
+    "command", in_ci(FOLDERS + SLOW_FOLDERS, "--pan|--pub|make_tiny"), ids=label
 )
 def test_a_command_replaces_its_own_files_only(command, start, tmp_path, monkeypatch):
     monkeypatch.setattr(storage.Outputs, "release", lambda *_: None)  # as if `pack` was interrupted
@@ -303,7 +301,15 @@ def aim_at(layouts: list[Path], command: str, start, tmp_path: Path) -> None:
         shutil.rmtree(out)
 
 
-@pytest.mark.parametrize("command", repeated(FOLDERS, "data.py|--colmap"), ids=label)
+# test_data_of_every_layout_stay has the scripts' other modes
+ONE_MODE = without(FOLDERS, "--panorama|--published|^(moge|pi3).*mp4")
+
+
+@pytest.mark.parametrize(
+    "command",
+    one_of(ONE_MODE, *filter(re.compile("data.py|--colmap").search, ONE_MODE)),
+    ids=label,
+)
 def test_data_of_its_own_system_stay(command, start, home, tmp_path):
     system = command.partition("/")[0]
     layouts = [*home.glob(f"layouts/{system}*"), *home.glob("layouts/pi3-*")]
@@ -343,24 +349,25 @@ def test_no_weights_that_are_read_and_no_checkpoint_are_an_output(command, start
     assert files_in(tmp_path) == before
 
 
-VERSIONS = since("5285555")
-OLDEST_AND_NEWEST = [("moge", VERSIONS[0]), *product(["lbm", "stereo", "pi3"], VERSIONS[-1:])]
+RESULTS = [(system, "5285555") for system in SETS]
+RESULTS += [(it, stored_by(it, "results.tar.xz")[-1]) for it in ("lbm", "stereo", "pi3")]
+RESULTS += long_only(*(case for case in all_stored("results.tar.xz") if case not in RESULTS))
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("system, version", one_of(product(SETS, VERSIONS), *OLDEST_AND_NEWEST))
+@pytest.mark.parametrize("system, version", RESULTS)
 def test_folders_of_a_released_version_are_written_again(system, version, start, home, tmp_path):
     """Up to 0.8 they do not record what their files were computed from, so other formats stay."""
     stored = RELEASED / version / system
     paths = {"home": tmp_path / "home", "data": shutil.copytree(home / "data", tmp_path / "data")}
-    shutil.unpack_archive(find_archive(version, system, "results"), paths["home"], filter="data")
+    shutil.unpack_archive(stored / "results.tar.xz", paths["home"], filter="data")
     before = {name for name in files_in(paths["home"]) if not re.search("/tb/|files.json", name)}
     for command in (stored / "results.txt").read_text().splitlines():
         if (system, version) == ("lbm", "5285555"):  # that version refused its own labels, too
             command = command.removesuffix(" --labels {home}/labels")
         shorter = command.replace(" --csv", "").replace(" --glb", "")
         # Unpacked inputs count as changed: other formats would be stale
-        if version in VERSIONS[2:]:
+        if version not in ("5285555", "93241f1"):
             shorter = command
         code, output = start(shorter, **paths)
         assert code in (0, 1), output
@@ -385,7 +392,7 @@ WRONG = {
     "pi3/tools/data.py convert": "--stride 99",
     "stereo/tools/data.py convert": "--codec pfm",
 }
-AGAIN = [each for each in FOLDERS if " pack " not in each]  # that refuses to run again
+AGAIN = without(FOLDERS, " pack ")  # that refuses to run again
 WATCHERS = []  # of the files that Python opens; an audit hook cannot be removed
 
 
@@ -408,9 +415,7 @@ def assert_nothing_lost(before: dict[str, bytes], folder: Path, output: str) -> 
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize(
-    "command", repeated(AGAIN, "data.py|--csv|--glb|--colmap|--format"), ids=label
-)
+@pytest.mark.parametrize("command", in_ci(AGAIN, "--panorama"), ids=label)
 def test_a_rerun_that_fails_leaves_the_earlier_files(command, start, home, tmp_path, audited):
     out = tmp_path / "out"
     paths = {name: shutil.copytree(home / name, tmp_path / name) for name in ("in", "data")}
@@ -477,7 +482,7 @@ FORMATS = {
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("command", repeated(FORMATS, "^(lbm|moge)"), ids=label)
+@pytest.mark.parametrize("command", FORMATS, ids=label)
 def test_another_format_adds_files_and_stale_ones_go(command, start, home, tmp_path, monkeypatch):
     first, second, computing, stale = FORMATS[command]
     monkeypatch.setattr("mvdiff.infer.add_mesh", lambda to, _: (to / "mesh.ply").write_text("a"))
@@ -582,7 +587,7 @@ OPTIONS = {
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("command", repeated(OPTIONS, "^(lbm|mvdiff)|rooms/a"), ids=name_of)
+@pytest.mark.parametrize("command", OPTIONS, ids=name_of)
 def test_a_data_set_does_not_depend_on_what_was_there(command, start, tmp_path):
     write_clip(tmp_path / "clip", 12)
     write_rooms(tmp_path / "rooms")
@@ -596,9 +601,7 @@ def test_a_data_set_does_not_depend_on_what_was_there(command, start, tmp_path):
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize(
-    "command", [each for each in OPTIONS if "rooms/a" not in each], ids=name_of
-)
+@pytest.mark.parametrize("command", without(OPTIONS, "rooms/a"), ids=name_of)
 def test_a_second_source_with_the_same_names_is_refused(command, start, home, tmp_path):
     for source in (tmp_path / "one", tmp_path / "two"):
         shutil.copytree(home / "data", source)

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 import torch
 import runs
-from repetitions import one_of, repetition
+from repetitions import repetition
 from systems import SYSTEMS, tiny_data
 from test_released import stored_run
 
@@ -32,7 +32,7 @@ def python(*words, cwd: Path = CHECKOUT, **options) -> str:
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("name", one_of(SYSTEMS, "pi3"))
+@pytest.mark.parametrize("name", SYSTEMS)
 def test_a_subclass_with_its_own_read(name, tmp_path, tmp_path_factory):
     options = SHORT | {"batch_size": 4, "max_steps": 2}
     _, *words = SYSTEMS[name].words(tiny_data(tmp_path_factory, name), tmp_path, options)
@@ -116,7 +116,7 @@ def test_a_program_on_two_ranks(name, program, one_step, tmp_path):
 
 
 def resumed(name: str, folder: Path, *options) -> str:
-    """The weights of a run of 0.9 that has been resumed twice."""
+    """The weights of a run of the format of 0.9 that has been resumed twice."""
     data = shutil.copytree(PROGRAMS.with_name("data"), folder / "data")
     words = stored_run("08b5cf4", name, data, folder / "home")
     for steps in (3, 4):

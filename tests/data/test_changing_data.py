@@ -27,7 +27,7 @@ import numpy as np
 import pytest
 from invariances import write_image
 from PIL import Image
-from repetitions import one_of
+from repetitions import long_only
 from runs import ROOT, call
 from systems import NAMES
 
@@ -42,11 +42,10 @@ from moge.readers import read_instance
 from stereo.readers import read_truth, read_views
 
 sys.path.append(str(ROOT / "tests" / "released"))
-from archives import VERSIONS, find_archive, since
+from archives import all_stored, find_archive, stored_by
 
 pytestmark = pytest.mark.expensive
 
-SEEDS = range(int(os.environ["SEQUENCES"])) if "SEQUENCES" in os.environ else (0, 5)
 ROUNDS = 6
 SHAPE = 24, 32
 FRAMES = 0, 1
@@ -422,8 +421,13 @@ def play(project, changes, check):
     check(project.convert())
 
 
-@pytest.mark.parametrize("seed", one_of(SEEDS, SEEDS[-1]))
-@pytest.mark.parametrize("system", one_of(NAMES, "lbm", "moge"))
+def with_seeds(*cases: tuple[str, int]):
+    """Parametrize by `system` and `seed`: with these, unless SEQUENCES asks for more."""
+    more = product(NAMES, range(int(os.environ.get("SEQUENCES", 0))))
+    return pytest.mark.parametrize("system, seed", list(more) or cases)
+
+
+@with_seeds(*product(NAMES, [5]), ("stereo", 0))
 def test_training_follows_the_sources(system, seed, tmp_path: Path):
     project = Project(system, tmp_path, seed)
     changes = ["add", "remove", "restore", "rename", "relabel", "reuse_name", "away_and_back"]
@@ -431,8 +435,7 @@ def test_training_follows_the_sources(system, seed, tmp_path: Path):
     play(project, changes, project.check)
 
 
-@pytest.mark.parametrize("seed", one_of(SEEDS, SEEDS[-1]))
-@pytest.mark.parametrize("system", one_of(NAMES, "lbm", "stereo"))
+@with_seeds(("lbm", 0), ("stereo", 5), ("moge", 0), ("pi3", 5), ("mvdiff", 5))
 def test_excerpts_lose_no_sample(system, seed, tmp_path: Path):
     """An excerpt and its recording may both be in the set, so the split is not checked."""
     project = Project(system, tmp_path, seed, frames=LONG)
@@ -441,10 +444,13 @@ def test_excerpts_lose_no_sample(system, seed, tmp_path: Path):
     play(project, [*changes, "reuse_name", "change_val"], project.check_nothing_is_lost)
 
 
-RELEASED = product(NAMES, since("6f70d6e"))
+# CI opens each system's newest kind of set, and each older kind in one or two systems
+RELEASED = [(system, stored_by(system, "converted.tar.xz")[-1]) for system in NAMES]
+RELEASED += [("lbm", "6f70d6e"), ("mvdiff", "6f70d6e"), ("moge", "d2b4151"), ("mvdiff", "663f4cf")]
+RELEASED += long_only(*(case for case in all_stored("converted.tar.xz") if case not in RELEASED))
 
 
-@pytest.mark.parametrize("system, version", one_of(RELEASED, ("pi3", VERSIONS[-1])))
+@pytest.mark.parametrize("system, version", RELEASED)
 def test_a_set_of_a_released_version_grows_and_keeps_its_split(system, version, tmp_path):
     """tests/released/converted.py wrote it."""
     shutil.unpack_archive(find_archive(version, system, "converted"), tmp_path, filter="data")

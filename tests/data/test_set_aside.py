@@ -16,8 +16,8 @@ import pytest
 import runs
 import test_changing_data
 import test_known_sources
-from repetitions import one_of
-from test_changing_data import find_archive, since
+from repetitions import long_only
+from test_changing_data import RELEASED, find_archive
 from test_convert_keeps_data import with_systems
 from test_known_sources import ALL, OPTIONS, SPLITTING, Project, relabel
 from test_pi3_own import walk, write_colmap
@@ -206,9 +206,9 @@ ERRORS = {
     "full disk": lambda: OSError(errno.ENOSPC, "No space left on device"),
     "bad disk": lambda: OSError(errno.EIO, "Input/output error"),
 }
-STOPS = [("lbm", "Ctrl-C"), ("stereo", "bad disk"), ("moge", "full disk"), ("pi3", "Ctrl-C")]
-STOPS = one_of([(*case, 4) for case in [*STOPS, ("mvdiff", "bad disk")]], ("lbm", "Ctrl-C", 4))
-STOPS += [pytest.param(*case, 12, marks=pytest.mark.slow) for case in product(ALL, ERRORS)]
+STOPS = [("lbm", "Ctrl-C"), ("stereo", "bad disk"), ("moge", "full disk"), ("mvdiff", "bad disk")]
+STOPS = [(*case, 4) for case in STOPS]
+STOPS += long_only(*product(ALL, ERRORS, [12]))
 
 
 @pytest.mark.expensive
@@ -294,7 +294,8 @@ def test_a_set_without_a_record_of_sources_loses_nothing(project, stored):
     assert set_aside(project) and not lost(project, stored)
 
 
-@pytest.mark.parametrize("system, version", one_of(product(ALL, since("6f70d6e"))))
+@pytest.mark.expensive
+@pytest.mark.parametrize("system, version", RELEASED)
 def test_a_set_of_a_released_version_loses_nothing(project, version, tmp_path):
     """Its recordings have two frames each. The last one is replaced."""
     archive = find_archive(version, project.system, "converted")

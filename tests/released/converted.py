@@ -10,7 +10,6 @@ import tarfile
 import tempfile
 from pathlib import Path
 
-from archives import drop_if_unchanged
 from make import HERE, hide_paths, run
 
 sys.path[:0] = [str(HERE.parents[1]), str(HERE.parent / "support"), str(HERE.parent / "data")]
@@ -34,7 +33,6 @@ def main(checkout: str, version: str) -> None:
             with tarfile.open(archive, "w:xz") as file:
                 for name in ("sources", "set"):
                     file.add(Path(folder, system, name), name)
-            drop_if_unchanged(archive)
 
 
 if __name__ == "__main__":

@@ -16,7 +16,6 @@ from pathlib import Path
 
 import cv2
 import numpy as np
-from archives import drop_if_unchanged
 from make import DATA, HERE, hide_paths, run
 from surface import filled
 
@@ -110,7 +109,6 @@ def store(checkout: Path, version: str, system: str) -> None:
         with tarfile.open(place / "results.tar.xz", "w:xz") as file:
             for path in sorted(home.iterdir()):
                 file.add(path, path.name)
-    drop_if_unchanged(place / "results.tar.xz")
 
 
 def main(checkout: str, version: str, *systems: str) -> None:
