@@ -47,7 +47,8 @@ def run_manual(
     outputs = {}
     for text in (*trial, *others, *config_commands(system)):
         if f"{system}/plain.py" in text:
-            _run(text, ["--steps", "1"], place)
+            one_sample = 2 if system == "pi3" else 1  # pi3 counts views
+            _run(text, ["--steps", 1, "--batch_size", one_sample, "--accumulation", 1], place)
         elif not text.startswith(DOWNLOADS):
             outputs[text] = _run(*small_form(text), place)
 

@@ -22,7 +22,7 @@ from lbm.tools import data as lbm_data
 from stereo.readers import list_pairs
 from stereo.tools import data as stereo_data
 
-DATA = {  # options that name the data of tests/systems.py
+DATA = {  # options that name the data of tests/support/systems.py
     "lbm": "data.root={}/movi_f val.root={}/tapvid_davis.pkl data.frames=2 data.points=8",
     "stereo": "data.datasets.0.path={}/train val.iters=1 train_iters=1",
     "moge": "data.datasets.0.path={}",
@@ -69,6 +69,7 @@ def test_the_worked_example_runs_in_order(tmp_path):
     for command in runs.readme_commands(runs.ROOT / "docs" / "fine-tuning.md", "A worked example"):
         command = command.replace("--init base", "--init small")
         command = command.replace("--steps 60", f"--steps 1 {SHORT} accumulation=1 data.replay=0")
+        command = command.replace("--split .val.txt", "--split .val.txt --limit 1")
         words = command.split()[1:]
         words = [f"{tmp_path}/{it}" if it.startswith(("data/", "out/")) else it for it in words]
         outputs.append(runs.script(*words))

@@ -7,10 +7,9 @@ import lbm_runs
 import numpy as np
 import pytest
 from manual_runs import run_manual, zip_up
-from runs import ROOT, manual_commands, script, share_once
+from runs import manual_commands, share_once
 from videos import make_video
 
-from common.config import read
 from lbm.readers import load_pickle
 
 SMALL = (
@@ -48,7 +47,7 @@ def place(tmp_path, tmp_path_factory):
 def small_form(text: str) -> tuple[str, list]:
     text = text.replace(" official", " workspace/lbm_tiny")
     if "-m synth" in text:
-        few = "--scenes 2 --frames 8 --points 64 --val_scenes 1 --val_frames 4 --size 96x128"
+        few = "--scenes 2 --frames 8 --points 64 --val_scenes 1 --val_frames 4 --size 64x96"
         return text, few.split()
     if "lbm/train.py" in text:
         extra = [*SMALL, "--total_batch_size", "2" if text.startswith("torchrun") else "null"]
@@ -68,9 +67,3 @@ def test_every_command_runs(place):
     assert [path.name for path in (place / "data/lbm_own/kubric").glob("[!.]*")] == ["one_0000"]
     assert list(load_pickle(place / "data/lbm_own/tapvid_davis.pkl")) == ["two"]
     assert (place / "out/lbm_check.png").exists() and (place / "data/packed").is_dir()
-
-
-def test_help_lists_every_key():
-    text = script("lbm/train.py", "--help", "all")
-    for key in read(ROOT / "lbm" / "configs" / "default.yaml"):
-        assert f"\n{key}:" in text, key

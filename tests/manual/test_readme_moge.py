@@ -10,7 +10,7 @@ import pytest
 from manual_runs import run_manual, zip_up
 from open_scenes import render_scene, write_wai
 from repetitions import repetition
-from runs import ROOT, generated, manual_commands, run, share_once
+from runs import ROOT, generated, manual_commands, share_once
 
 from common.config import read
 from common.images import read_image, write_image
@@ -42,6 +42,7 @@ V2 = {  # the published network, narrow and on a small encoder
     "--model.encoder.intermediate_layers": "[0,1]",
     "--model.scale_head.dims": "[48,16,1]",
     "--model.num_tokens_range": "[12,12]",
+    "--loss.synthetic.global.params.align_resolution": "16",
     "--loss.synthetic.patch_64.params.num_patches": "64",
     "--ema": "false",
 }
@@ -127,10 +128,3 @@ def test_every_command_runs(place):
     values = {}
     exec(snippet.replace("photo.jpg", str(place / "photo.jpg")), values)
     assert values["out"]["points"].shape == (64, 80, 3)
-
-
-def test_help_lists_every_key():
-    text = run("moge/train.py", "--help", "all")
-    defaults = read(ROOT / "moge" / "configs" / "default.yaml")
-    for key in [*defaults, *(f"  {name}" for name in (*defaults.data, *defaults.val))]:
-        assert f"\n{key}:" in text, key

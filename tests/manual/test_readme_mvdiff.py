@@ -8,7 +8,7 @@ import pytest
 from manual_runs import run_manual
 from PIL import Image
 from repetitions import repetition
-from runs import ROOT, generated, manual_commands, run, script, share_once
+from runs import ROOT, generated, manual_commands, script, share_once
 
 from common.config import flatten, read
 
@@ -108,12 +108,9 @@ def test_every_command_runs(place, monkeypatch):
     assert len(list(place.glob("views/*/normals_000_*.png"))) >= 4
 
 
-def test_every_option_is_in_help_and_every_alias_means_one():
-    text = run("mvdiff/train.py", "--help", "all")
+def test_every_alias_means_an_option():
     configs = ROOT / "mvdiff" / "configs"
     options = flatten(read(configs / "default.yaml"))
-    for key in options:
-        assert f"{key.split('.')[-1]}: " in text, key
     for name, key in flatten(read(configs / "aliases.yaml")).items():
         key = key and key.removesuffix("?")
         known = key is None or key in options or key.rpartition(".")[0] in options

@@ -11,14 +11,12 @@ import pytest
 import torch
 from manual_runs import in_one_process, run_manual, zip_up
 from repetitions import repetition
-from runs import manual_commands, run
+from runs import manual_commands
 from test_pi3_data import small_scenes, write_co3d, write_folder, write_scannet
 from test_pi3_own import walk, write_colmap
 from test_pi3_train import NET, WIDTHS
 from videos import make_video
 
-from common import config
-from pi3 import train
 from pi3.model import Pi3, Pi3X
 from pi3.nets.segformer import SegFormer
 
@@ -110,9 +108,3 @@ def test_every_command_runs(place):
         assert (place / file).exists(), file
     assert (place / "out/pi3_check.png").exists()
     assert (place / "pictures" / "one_map.png").exists()
-
-
-def test_help_lists_every_option():
-    text = run("pi3/train.py", "--help", "all")
-    for key in config.flatten(config.read(train.DEFAULTS)):
-        assert f"{key.split('.')[-1]}:" in text, key

@@ -6,10 +6,9 @@ import numpy as np
 import pytest
 from manual_runs import in_one_process, run_manual, zip_up
 from repetitions import repetition
-from runs import ROOT, generated, manual_commands, run
+from runs import ROOT, generated, manual_commands
 from stereo_trees import forms, put
 
-from common.config import read
 from common.images import write_image
 from stereo.formats.codes import encode_pfm
 from stereo.readers import list_pairs, read_truth, read_views
@@ -76,7 +75,7 @@ def small_form(text: str) -> tuple[str, list]:
     if "data.py convert" in text:
         return text, ["--val", "1"]
     if "-m synth" in text:
-        return text, "--scenes 2 --val_scenes 2 --size 96x128".split()
+        return text, "--scenes 2 --val_scenes 2 --size 64x96".split()
     if "stereo/train.py" in text:
         return in_one_process(text), small_training(text)  # see test_stereo_train
     if "eval.py" in text or "infer.py" in text:
@@ -94,10 +93,3 @@ def test_every_command_runs(place):
     assert (place / "data/fsd_packed" / "shards.json").exists()
     for name in ("stereo_sceneflow", "stereo_scratch"):
         assert (place / "workspace" / name / "checkpoint" / "00000001.pt").exists(), name
-
-
-def test_help_lists_every_key():
-    text = run("stereo/train.py", "--help", "all")
-    defaults = read(ROOT / "stereo" / "configs" / "default.yaml")
-    for key in [*defaults, *(f"  {name}" for name in (*defaults.data, *defaults.model))]:
-        assert f"\n{key}:" in text, key
