@@ -23,7 +23,7 @@ import test_small
 import torch
 from gpu_programs import assert_near
 from pretended_gpu import CARDS
-from repetitions import one_of, repetition
+from repetitions import long_only
 from runs import checkpoint, difference, log_of, metrics, run
 from systems import NAMES, SYSTEMS, tiny_data
 from test_export import list_files, picture
@@ -36,17 +36,13 @@ slow = pytest.mark.slow
 PRECISION = {"h100": "bfloat16", "t4": "float16"}
 
 
-def cases(names=NAMES, kept=NAMES, **short: str):
-    """Parametrize by `name` and `card`. short: each name's card that is not marked slow. kept: the
-    names that `make test` runs on that card; the others are repetitions.
-    """
-
-    def marks(name: str, card: str):
-        if short.get(name) != card:
-            return slow
-        return () if name in kept else repetition
-
-    values = [pytest.param(name, card, marks=marks(name, card)) for name in names for card in CARDS]
+def cases(names=NAMES, **in_ci: str):
+    """Parametrize by `name` and `card`. in_ci: each name's card that is not marked slow."""
+    values = []
+    for name in names:
+        for card in CARDS:
+            marks = pytest.mark.expensive if in_ci.get(name) == card else slow
+            values.append(pytest.param(name, card, marks=marks))
     return pytest.mark.parametrize("name, card", values)
 
 
@@ -115,21 +111,31 @@ def test_its_command_line():
 # ------------------------------------------------------------------------------ train.py
 
 
-@pytest.mark.expensive
-@cases(kept=["mvdiff"], lbm="h100", stereo="h100", moge="h100", pi3="t4", mvdiff="h100")
-def test_training_validates_draws_saves_and_resumes(name, card, train, tmp_path):
-    """In float16 the first steps only search for the scale of the loss."""
+def validate_draw_and_save(name: str, card: str, train, folder) -> dict:
+    """Returns the run's options. In float16 the first steps only search for the loss's scale."""
     last = 2 if card == "h100" else 16
     options = {"max_steps": last, "save_every": last - 1, "workers": 1}
     options |= {"validate_every": last, "vis_every": last}
     train(name, card, SYSTEMS[name].validate, options)
-    folder = tmp_path / "run"
     assert difference(checkpoint(folder, last - 1)["model"], checkpoint(folder, last)["model"])
     assert metrics(folder)[last]["train/skipped"] < last - 1
     assert any(key.startswith("val/") for key in metrics(folder)[last])
     assert (folder / "checkpoint" / "best.pt").exists()
     assert (folder / "vis" / f"step_{last:08d}" / "val_samples.png").exists()
+    return options
 
+
+@pytest.mark.expensive
+@pytest.mark.parametrize("name", ["stereo", "mvdiff"])
+def test_training_validates_draws_and_saves(name, train, tmp_path):
+    validate_draw_and_save(name, "h100", train, tmp_path / "run")
+
+
+@cases(lbm="h100", moge="h100", pi3="t4")
+def test_training_validates_draws_saves_and_resumes(name, card, train, tmp_path):
+    folder = tmp_path / "run"
+    options = validate_draw_and_save(name, card, train, folder)
+    last = options["max_steps"]
     shutil.copytree(folder, tmp_path / "again")
     again = {"checkpoint": last - 1, "workers": 0}
     output = train(name, card, SYSTEMS[name].validate, options, again, workspace="again")
@@ -141,17 +147,14 @@ def test_training_validates_draws_saves_and_resumes(name, card, train, tmp_path)
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=() if name == "stereo" else slow) for name in NAMES]
-)
+@pytest.mark.parametrize("name", ["stereo", *long_only("lbm", "moge", "pi3", "mvdiff")])
 def test_two_ranks(name, train, tmp_path):
     """They share the card. stereo's batch statistics are those of both."""
     train(name, "h100", {"max_steps": 1}, ranks=2)
     assert "x 2 processes" in log_of(tmp_path / "run")
 
 
-@pytest.mark.expensive
-@cases(kept=["moge"], moge="t4", mvdiff="h100")
+@cases(mvdiff="h100")
 def test_fine_tuning_with_replay_and_lora(name, card, tmp_path, tmp_path_factory):
     data = tiny_data(tmp_path_factory, name)
     words = [f"{name}/train.py", "--config", f"{name}/configs/own.yaml", "--init", "small"]
@@ -195,7 +198,6 @@ def test_pi3x(parallel, ranks, card, train, tmp_path, tmp_path_factory):
     assert "metric_abs_rel" in run("pi3/eval.py", *words, gpu=card)
 
 
-@pytest.mark.expensive
 @cases(["pi3"], pi3="h100")
 def test_third_stage(name, card, train, tmp_path):
     """The confidence head is trained alone, with the network that finds the sky."""
@@ -211,7 +213,6 @@ def test_third_stage(name, card, train, tmp_path):
 
 
 @cases(["lbm"], lbm="h100")
-@repetition  # test_lbm_model.py compiles the step on a CPU
 def test_lbm_is_compiled_by_default(name, card, train):
     """By Dynamo and AOTAutograd, without Inductor."""
     assert "compile: on" in train(name, card, {"compile": "auto", "max_steps": 1})
@@ -273,13 +274,19 @@ def test_lbm_trains_with_cuda_graphs(train, tmp_path):
     eager, replayed = (metrics(tmp_path / it)[1] for it in ("false", "true"))
     assert replayed["loss/loss"] == pytest.approx(eager["loss/loss"], rel=1e-5)
     assert replayed["train/grad_norm"] == pytest.approx(eager["train/grad_norm"], rel=1e-2)
+    eager, replayed = (checkpoint(tmp_path / it, 1)["model"] for it in ("false", "true"))
+    statistics = [key for key in eager if "running_" in key]
+    assert statistics
+    for key in statistics:
+        torch.testing.assert_close(replayed[key], eager[key], rtol=1e-4, atol=1e-4)
 
 
-@repetition  # test_lbm_trains_with_cuda_graphs compares the gradients, too
-def test_lbm_gets_the_same_gradients_from_cuda_graphs_and_fused_attention():
+@pytest.mark.expensive
+@pytest.mark.parametrize("way", ["fused", *long_only("graphs")])
+def test_lbm_gets_the_same_gradients_from_cuda_graphs_and_fused_attention(way):
     """By the tests that `make gpu` runs on a real one."""
-    words = ["tests/lbm/test_lbm_model.py", "-n0", "-m", "gpu", "-k", "graphs or fused"]
-    assert "2 passed" in run("-m", "pytest", *words, gpu="h100")
+    words = ["tests/lbm/test_lbm_model.py", "-n0", "-m", "gpu", "-k", way]
+    assert "1 passed" in run("-m", "pytest", *words, gpu="h100")
 
 
 @slow
@@ -295,7 +302,7 @@ def test_lbm_says_what_cuda_graphs_need():
 # ------------------------------------------------------------------------------ the other scripts
 
 
-@cases(kept=[], lbm="h100")  # test_plain.py runs pi3 on the other card
+@cases(lbm="h100")  # test_plain.py runs pi3 on the other card
 def test_plain_training(name, card, tmp_path, tmp_path_factory):
     data = runs.generated(tmp_path_factory, name, *test_plain.SYNTH[name].split())
     samples = data / {"lbm": "movi_f", "stereo": "train"}.get(name, "")
@@ -328,25 +335,18 @@ def assert_same_results(found, expected) -> None:
                     assert_near(np.load(found / file)[key], values)
 
 
-@pytest.mark.expensive
-@cases(kept=["moge"], lbm="t4", stereo="h100", moge="h100", pi3="h100", mvdiff="t4")
+@cases(lbm="t4", stereo="h100", moge="h100", pi3="h100", mvdiff="t4")
 def test_inference_gives_the_results_of_a_cpu(name, card, tmp_path):
-    words = [f"{name}/infer.py", *INFER[name].split(), "--checkpoint", "small", "--out"]
-    runs.script(*words, tmp_path / "cpu")
+    """--amp has its default value. That it is given is reported only without a GPU."""
+    amp = {"moge": ["--amp", "fp16"], "mvdiff": []}.get(name, ["--amp", "on"])
+    words = [f"{name}/infer.py", *INFER[name].split(), *amp, "--checkpoint", "small", "--out"]
+    assert ("--amp has no effect" in runs.script(*words, tmp_path / "cpu")) == bool(amp)
     output = run(*words, tmp_path / "gpu", gpu=card)
+    assert "no effect" not in output
     assert_same_results(tmp_path / "gpu", tmp_path / "cpu")
     assert output.count("attention kernel") == (name == "lbm")
 
 
-@pytest.mark.expensive
-@pytest.mark.parametrize("name", one_of(["lbm", "stereo", "moge", "pi3"], "moge"))
-def test_amp_is_reported_as_unused_only_without_a_gpu(name, tmp_path):
-    words = [f"{name}/infer.py", *INFER[name].split(), "--checkpoint", "small", "--amp", "on"]
-    assert "--amp has no effect" in runs.script(*words, "--out", tmp_path / "cpu")
-    assert "no effect" not in run(*words, "--out", tmp_path / "gpu", gpu="h100")
-
-
-@pytest.mark.expensive
 @cases(pi3="t4")
 def test_evaluation_finds_the_small_models_good(name, card, tmp_path):
     """By the measures of test_small.py."""
@@ -361,8 +361,7 @@ def test_evaluation_finds_the_small_models_good(name, card, tmp_path):
     getattr(test_small, f"test_{name}")(evaluate)
 
 
-@pytest.mark.expensive
-@cases(kept=["lbm", "pi3"], lbm="h100", stereo="h100", moge="h100", pi3="h100", mvdiff="h100")
+@cases(lbm="h100", stereo="h100", moge="h100", pi3="h100", mvdiff="h100")
 def test_infer_of_a_loaded_model(name, card):
     program("infers_as_on_a_cpu", name, card=card)
 

@@ -11,6 +11,7 @@ from test_common_validation import Run
 
 from common import dist
 from common.export import OnnxFile
+from common.resume.record import FORMAT
 from common.runtime import gpu
 
 CPU, CUDA = "CPUExecutionProvider", "CUDAExecutionProvider"
@@ -88,8 +89,11 @@ def test_tf32_may_have_been_set_for_all_operations(owner):
         owner.fp32_precision = "none"
 
 
-@pytest.mark.parametrize("first_format, validates_in_tf32", [(7, False), (6, True)])
-def test_only_the_steps_of_a_training_use_tf32(first_format, validates_in_tf32, tmp_path):
+@pytest.mark.parametrize(
+    "first_format, products, validates_in_tf32",
+    [(FORMAT, False, False), (7, True, False), (6, True, True)],
+)
+def test_only_the_steps_of_a_training_use_tf32(first_format, products, validates_in_tf32, tmp_path):
     """So eval.py repeats a validation. Runs of earlier versions go on as they began."""
     switches = lambda: (torch.backends.cuda.matmul.allow_tf32, torch.backends.cudnn.allow_tf32)
     seen = set()
@@ -98,12 +102,14 @@ def test_only_the_steps_of_a_training_use_tf32(first_format, validates_in_tf32, 
         seen.add(switches())
         return 1.0
 
-    training = Run(tmp_path, reference=reference, allow_tf32=True)
+    training = Run(tmp_path, reference=reference, allow_tf32=products)
     training.checkpoints.run.first_format = first_format
+    if not products:
+        gpu.set_tf32(False, in_convolutions=True)
     training.validation.start(0, 10)
     training.at(10, 1.0)
     training.end()
-    assert seen == {(validates_in_tf32,) * 2} and switches() == (True, True)
+    assert seen == {(validates_in_tf32,) * 2} and switches() == (products, True)
 
 
 # ------------------------------------------------------------------------------ ONNX

@@ -9,16 +9,15 @@ import numpy as np
 import pytest
 import torch
 import yaml
+from repetitions import long_only
 from runs import ROOT, run, script
 from scipy.spatial.transform import Rotation
 from systems import SYSTEMS, tiny_data
-from test_common_validation import Run
 from torch import Tensor, nn
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from common.config import Config
-from common.resume.record import FORMAT
 from common.runtime.gpu import set_tf32
 from common.state import StepGuard, new_state
 from pi3.loss import camera_loss, normalise_truth
@@ -86,7 +85,11 @@ def switches_of_runs(home: Path, data: Path, system: str, *commands: str) -> lis
 @pytest.mark.expensive
 @pytest.mark.parametrize(
     ("option", "expected"),
-    [("", CONVOLUTIONS), ("allow_tf32=false", NOWHERE), ("allow_tf32=true", EVERYWHERE)],
+    [
+        ("", CONVOLUTIONS),
+        ("allow_tf32=false", NOWHERE),
+        *long_only(("allow_tf32=true", EVERYWHERE)),
+    ],
 )
 def test_the_stored_config_keeps_the_precision(option, expected, tmp_path, tmp_path_factory):
     data = tiny_data(tmp_path_factory, "pi3")
@@ -130,17 +133,6 @@ class Options(Namespace):
 def test_the_config_of_a_users_program_is_taken_literally(kind, allowed):
     cfg = kind({"amp": "bf16", "allow_tf32": allowed, "max_bad_steps": 3})
     assert switches_of(cfg) == (allowed, allowed)
-
-
-def test_validation_stays_in_float32(tmp_path):
-    seen = set()
-    training = Run(tmp_path, reference=lambda _: seen.add(switches()) or 1.0)
-    training.checkpoints.run.first_format = FORMAT
-    set_tf32(False, in_convolutions=True)
-    training.validation.start(0, 10)
-    training.at(10, 1.0)
-    training.end()
-    assert seen == {NOWHERE} and switches() == CONVOLUTIONS
 
 
 LOGS_PRECISION = """
