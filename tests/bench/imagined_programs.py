@@ -1,17 +1,25 @@
-"""Programs for the imagined GPU: `python -m tests.bench.imagined_programs NAME` prints JSON."""
+"""Programs for the imagined GPU: `python tests/bench/imagined_programs.py NAME ...` prints JSON."""
 
 import json
 import sys
 import traceback
 from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
 from unittest import mock
 
 import numpy as np
 import torch
 import torch.nn.functional as F
+from run_phases import GB, stored_weights, validation_of
+from torch import nn
+from torch.distributed.fsdp import fully_shard
 
+from bench.bench import _probe_step
 from bench.estimate import narrow_kernels, seconds_by_line
-from bench.imagined_gpu import GPUS, Probe, imagined, to_gpu
+from bench.imagined_gpu import GPUS, Probe, imagined, imagined_ranks, to_gpu
+from common.optim import make_ema
+from mvdiff.nets.vae import AutoencoderKL
 
 PHOTO = (4000, 6000)
 empty = partial(torch.empty, device="cuda", dtype=torch.bfloat16)
@@ -58,6 +66,61 @@ def operators() -> dict:
         photo = empty(1, 3, *PHOTO, dtype=torch.float32)
         found["resize"] = observed(F.interpolate, photo, (40, 60), mode="bicubic", antialias=True)
     return found
+
+
+# ------------------------------------------------------------------------------ beside a step
+
+
+def network() -> nn.Module:
+    """1 GB of weights."""
+    return to_gpu(nn.Sequential(*(nn.Linear(4096, 8192, bias=False) for _ in range(8))))
+
+
+def count_step(beside: str) -> float:
+    """GB of a step with 2 GB of activations, beside a network that it does not run."""
+    with imagined():
+        model = network()
+        optimizer = torch.optim.AdamW(model.parameters(), fused=True)
+        state = SimpleNamespace(model=model, optimizer=optimizer, ema=None, teacher=None)
+        if beside in ("ema", "teacher"):
+            setattr(state, beside, make_ema(model))
+        frozen = network() if beside == "frozen" else None
+        step = lambda frozen: torch.empty(2 * GB, dtype=torch.uint8, device="cuda")
+        return _probe_step(partial(step, frozen=frozen), state, Probe()).peak / GB
+
+
+def count_scoring(ranks: int) -> dict[str, float]:
+    """GB that a rank needs beside its weights."""
+    with imagined_ranks(ranks), imagined():
+        model = network()
+        if ranks > 1:
+            fully_shard(model)
+        validation = validation_of(model)
+        probe = Probe()
+        probe.hold(model.parameters())
+        before = probe.now
+        found = {}
+        validation.run_blend = lambda share: found.update(blend=probe.now)
+        with stored_weights(model), probe:
+            with validation._evaluating(Path("best.pt")):
+                found["file"] = probe.now
+            validation.blend(1)
+    return {name: (size - before) / GB for name, size in found.items()}
+
+
+def count_decoding() -> float:
+    """GB for the views of a validation batch: 4 objects, 2 domains, 6 views of 256x256."""
+    with imagined(), torch.no_grad():
+        vae = to_gpu(AutoencoderKL())
+        with Probe() as probe:
+            vae.decode(torch.zeros(48, 4, 32, 32, device="cuda"))
+    return probe.peak / GB
+
+
+def memory() -> dict:
+    steps = {beside: count_step(beside) for beside in ("nothing", "ema", "teacher", "frozen")}
+    scoring = {"alone": count_scoring(1), "fsdp": count_scoring(2)}
+    return {"step": steps, "decoding": count_decoding()} | scoring
 
 
 # ------------------------------------------------------------------------------ 24 megapixels
@@ -113,4 +176,4 @@ def pi3() -> dict:
 
 if __name__ == "__main__":
     torch.backends.cuda.enable_cudnn_sdp(False)  # as in all scripts
-    print(json.dumps(globals()[sys.argv[1]]()))
+    print(json.dumps({name: globals()[name]() for name in sys.argv[1:]}))

@@ -16,7 +16,6 @@ from unittest import mock
 
 import pytest
 import torch
-from repetitions import one_of
 from runs import call, readme_commands, run
 
 from bench import gpu, plan, recipes
@@ -98,21 +97,19 @@ NARROW = {
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("systems", one_of(["pi3", "lbm stereo moge mvdiff"], "pi3"))
-def test_tiny_steps(systems, tmp_path):
+def test_tiny_steps(tmp_path):
     """Each system as one of eight processes. Without this, `test_devices` finds tensors on a wrong
     device.
     """
     words = []
     for recipe, (options, _) in TINY.items():
-        if RECIPES[recipe].system in systems.split():
-            words += [recipe, *options.split()]
+        words += [recipe, *options.split()]
     rows = steps(tmp_path, *words, "--ranks", 8)
-    assert {RECIPES[row["recipe"]].system for row in rows} == set(systems.split())
+    assert [row["recipe"] for row in rows] == list(TINY)
     for row in rows:
         check(row, TINY[row["recipe"]][1])
-    if systems == "pi3":
-        assert [row["wait_count"] for row in rows] == [1]
+        if row["recipe"] == "pi3-highres":
+            assert row["wait_count"] == 1
 
 
 @pytest.mark.slow
@@ -181,12 +178,17 @@ def counted(gigabytes: float, update: float = 0, **more) -> SimpleNamespace:
     return SimpleNamespace(peak=peak, peak_of_passes=gigabytes * 2**30, **more)
 
 
+def count_with(monkeypatch, gigabytes, update: float = 0) -> None:
+    """The planner counts gigabytes(cfg) for a step without kernels."""
+    counts = {"work": [], "waits": {}, "summary": lambda: {"host_ms": 50}}
+    imagine = lambda system, cfg, ranks: (counted(gigabytes(cfg), update, **counts), None)
+    monkeypatch.setattr(plan, "imagine", imagine)
+
+
 @pytest.mark.parametrize("update", [17, 16.9, 16.5])
 def test_the_largest_batch_where_small_ones_peak_in_the_update(update, monkeypatch):
     """As in mvdiff's own.yaml. The update needs the same for any batch, which hides a sample's."""
-    counts = {"work": [], "waits": {}, "summary": lambda: {"host_ms": 50}}
-    probe = lambda cfg: counted(16 + 0.4 * cfg.batch_size, update, **counts)
-    monkeypatch.setattr(plan, "imagine", lambda system, cfg, ranks: (probe(cfg), None))
+    count_with(monkeypatch, lambda cfg: 16 + 0.4 * cfg.batch_size, update)
     result = plan.plan("mvdiff", ["--config", "mvdiff/configs/own.yaml"], "h100", 1)
     way = result["checkpointing"]["true"]
     assert way["memory_gb"][0] == pytest.approx(plan.MEMORY[0] * max(16.8, update))
@@ -197,9 +199,7 @@ def test_the_largest_batch_where_small_ones_peak_in_the_update(update, monkeypat
 @pytest.mark.parametrize("total", [[], ["total_batch_size=24"]])
 def test_the_advised_batch_fits_with_the_gradients_that_accumulation_keeps(total, monkeypatch):
     """As in pi3's own.yaml. From the second micro-batch on, the gradients are in memory too."""
-    counts = {"work": [], "waits": {}, "summary": lambda: {"host_ms": 50}}
-    probe = lambda cfg: counted(8 + cfg.batch_size + 2.5 * (cfg.accumulation > 1), **counts)
-    monkeypatch.setattr(plan, "imagine", lambda system, cfg, ranks: (probe(cfg), None))
+    count_with(monkeypatch, lambda cfg: 8 + cfg.batch_size + 2.5 * (cfg.accumulation > 1))
     words = ["--config", "pi3/configs/own.yaml", *total]
     result = plan.plan("pi3", words, "4090", 1)
     assert result["checkpointing"]["true"]["largest_batch"]["24"][0] == 6
@@ -212,10 +212,8 @@ def test_the_advised_batch_fits_with_the_gradients_that_accumulation_keeps(total
 @pytest.mark.parametrize("command", readme_commands(plan.PAGE))
 def test_the_commands_of_the_manual_give_a_plan(command, monkeypatch, capsys):
     """With a step of 2 GB in place of the counted one, which takes minutes."""
-    counts = {"work": [], "waits": {}, "summary": lambda: {"host_ms": 50}}
-    probe = lambda cfg: counted(2 + (cfg.batch_size + cfg.data.get("frames", 0)) / 100, **counts)
+    count_with(monkeypatch, lambda cfg: 2 + (cfg.batch_size + cfg.data.get("frames", 0)) / 100)
     monkeypatch.setattr(plan, "start", lambda always: None)
-    monkeypatch.setattr(plan, "imagine", lambda system, cfg, ranks: (probe(cfg), None))
     assert command.startswith("python bench/plan.py ")
     assert call(plan.main, *command.split()[2:]) == 0
     assert "It fits." in capsys.readouterr().out
@@ -295,9 +293,7 @@ def test_plan_of_a_command_line():
 
 
 def test_a_plan_has_the_total_batch_size_on_any_number_of_gpus(monkeypatch):
-    counts = {"waits": {}, "summary": lambda: {"host_ms": 50}}
-    probe = lambda cfg: counted(cfg.data.frames, work=[], **counts)
-    monkeypatch.setattr(plan, "imagine", lambda system, cfg, ranks: (probe(cfg), None))
+    count_with(monkeypatch, lambda cfg: cfg.data.frames)
     for gpus, accumulation in ((1, 4), (2, 2), (4, 1)):
         result = plan.plan("lbm", ["total_batch_size=16"], "h100", gpus)
         assert (result["accumulation"], result["steps"]) == (accumulation, 103_050)

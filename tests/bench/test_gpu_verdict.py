@@ -356,6 +356,7 @@ def command(tmp_path_factory, tmp_path, monkeypatch):
 def test_the_verdict_on_what_a_real_training_writes(fault, verdict, command, tmp_path):
     words, data = command("lbm", small=True)
     words += [f"data.root={data}/movi_f", "val.root=null", "workers=0", "max_steps=2"]
+    words += ["data.frames=2", "model.input_size=[64,64]"]
     (tmp_path / "start.py").write_text(WITH_FAULT.format(fault))
     code = int(fault == RAISE)
     (tmp_path / "run/output.txt").write_text(run(tmp_path / "start.py", *words, code=code))
@@ -366,6 +367,9 @@ def test_a_training_reports_its_own_hang_before_it_is_ended(tmp_path, monkeypatc
     monkeypatch.setattr(gpu, "launch", lambda words, output: words)
     _, *words = gpu.start("lbm", tmp_path, tmp_path / "run", small=False)
     assert 0 < import_module("lbm.train").parse(words).timeout < gpu.LIMIT / 2
+
+
+SHALLOW = {"pi3": "model.dec_depth=2 model.head_depth=1"}  # parts without pretrained weights
 
 
 class Built(BaseException):
@@ -391,6 +395,6 @@ def test_the_published_networks_are_built_without_a_download(
     monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "hub"))
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
     monkeypatch.setattr(train, "build_state", built)
-    monkeypatch.setattr(sys, "argv", [*words, "workers=0"])
+    monkeypatch.setattr(sys, "argv", [*words, "workers=0", *SHALLOW.get(system, "").split()])
     with NoRandomInit(), pytest.raises(Built):
         train.main()

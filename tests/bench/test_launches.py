@@ -6,7 +6,7 @@ import subprocess
 import sys
 
 import pytest
-from runs import ROOT, run
+from runs import ROOT, once, run
 
 from bench.imagined_gpu import GPUS, runtime_environment
 
@@ -16,15 +16,22 @@ LARGE = 4 * 64 * 512 * 512  # elements, of two bytes
 ONE_PASS = 2 * 2 * LARGE / GPUS["h100"].bandwidth  # seconds to read and to write them
 
 
-def program(name: str) -> dict:
-    command = [sys.executable, "-m", "tests.bench.imagined_programs", name]
-    output = subprocess.check_output(command, cwd=ROOT, env=os.environ | runtime_environment())
+def program(*names: str) -> dict:
+    command = [sys.executable, "tests/bench/imagined_programs.py", *names]
+    env = os.environ | runtime_environment() | {"PYTHONPATH": str(ROOT)}
+    output = subprocess.check_output(command, cwd=ROOT, env=env)
     return json.loads(output.splitlines()[-1])
 
 
+def in_one_process(tmp_path_factory) -> dict:
+    """The results for this file and for test_run_memory.py: the start takes longer than they do."""
+    make = lambda file: file.write_text(json.dumps(program("operators", "memory")))
+    return json.loads(once(tmp_path_factory, "imagined_programs", make).read_text())
+
+
 @pytest.fixture(scope="module")
-def operators() -> dict:
-    return program("operators")
+def operators(tmp_path_factory) -> dict:
+    return in_one_process(tmp_path_factory)["operators"]
 
 
 def test_a_wide_kernel_takes_the_time_of_its_bytes(operators):
@@ -68,7 +75,7 @@ def test_what_a_gpu_would_refuse_is_an_error(operators):
 @pytest.mark.parametrize("name", ["lbm", "stereo", "moge", "pi3"])
 def test_inference_on_24_megapixels_stays_within_the_limits_of_cuda(name):
     """mvdiff's networks take only crops of a fixed size, which the CPU makes."""
-    for network, found in program(name).items():
+    for network, found in program(name)[name].items():
         assert "error" not in found, f"{network}: {found['error']}"
         assert len(found["blocks"]) > 100
 
