@@ -288,10 +288,11 @@ def test_a_mistake_is_found_when_the_class_is_opened(write, change, message):
         MoGeDataset(f"{write(change)}:Changed")
 
 
-def test_the_optional_keys(write, capsys):
+@pytest.mark.parametrize("valid, metric", [("valid", "metric"), ("valid_mask", "is_metric")])
+def test_the_optional_keys(valid, metric, write, capsys):
     depth = "np.tile([2, 2, 0, -1, 2], (64, 16))"
-    masks = "sky=np.tile([1, 0, 0, 0, 0], (64, 16)), valid=np.tile([0, 0, 1, 1, 1], (64, 16))"
-    file = write(f"dict(depth={depth}, {masks}, metric=True, normal=np.ones((64, 80, 3)))")
+    masks = f"sky=np.tile([1, 0, 0, 0, 0], (64, 16)), {valid}=np.tile([0, 0, 1, 1, 1], (64, 16))"
+    file = write(f"dict(depth={depth}, {masks}, {metric}=True, normal=np.ones((64, 80, 3)))")
     dataset = MoGeDataset(f"{file}:Changed", normals=False)
     row = dataset.sources[0].instances.read("0")["depth"][0, :5]
     np.testing.assert_array_equal(row, [np.inf, np.nan, np.nan, np.nan, 2])

@@ -11,6 +11,8 @@ import cv2
 import numpy as np
 import pytest
 import torch
+from open_scenes import exr_bytes
+from pi3_downloads import put
 from repetitions import one_of
 from runs import ROOT, call
 from scipy.spatial.transform import Rotation
@@ -25,12 +27,15 @@ from pi3.formats import agreement
 from pi3.infer import usable
 from pi3.model import Pi3
 from pi3.nets.geometry import unproject
-from pi3.readers import RGBDFolder, from_opencv
+from pi3.readers import RGBDFolder
 from pi3.tools import data as tools
 from synth.pi3 import sequence
 from synth.scene import Camera, render
 
+pytestmark = pytest.mark.usefixtures("run_opencv_once")
+
 WIDTH, HEIGHT = 160, 120
+CENTRED = np.array([[80, 0, 79.5], [0, 80, 59.5], [0, 0, 1]])
 
 
 @functools.cache
@@ -51,6 +56,18 @@ def frames():
     return walk(8)
 
 
+def in_axes(pose: np.ndarray, axes: str) -> np.ndarray:
+    """Writers use no function of the project for poses: a wrong one would undo its own mistake."""
+    right, down, forward, place = pose.T
+    columns = {
+        "opencv": (right, down, forward),
+        "opengl": (right, -down, -forward),
+        "ned": (forward, right, down),
+        "ros": (forward, -right, -down),  # REP 103
+    }
+    return np.column_stack([*columns[axes], place])
+
+
 def write_sequence(
     folder,
     frames,
@@ -59,19 +76,20 @@ def write_sequence(
     depth_scale=1000.0,
     pose_scale=1.0,
     half_pixel=False,
+    K=CENTRED,
 ):
     """A plain sequence of this form."""
     for number, (image, depth, pose) in enumerate(frames):
-        pose = pose.copy()
+        pose = in_axes(pose, axes)
         pose[:3, 3] *= pose_scale
+        if direction == "world_to_camera":
+            pose = np.linalg.inv(pose)
         write_image(folder / "color" / f"{number:03d}.png", image)
         codes = np.clip(depth * depth_scale, 0, 65535).round().astype(np.uint16)
         write_png16(folder / "depth" / f"{number:03d}.png", codes)
         (folder / "pose").mkdir(exist_ok=True)
-        np.savetxt(folder / "pose" / f"{number:03d}.txt", from_opencv(pose, direction, axes))
-    centre = 0.5 * half_pixel
-    K = [[80, 0, 79.5 + centre], [0, 80, 59.5 + centre], [0, 0, 1]]
-    np.savetxt(folder / "intrinsics.txt", K)
+        np.savetxt(folder / "pose" / f"{number:03d}.txt", pose)
+    np.savetxt(folder / "intrinsics.txt", K + 0.5 * half_pixel * np.outer([1, 1, 0], [0, 0, 1]))
     return folder
 
 
@@ -239,6 +257,8 @@ def write_colmap(project, frames, form: str, dense: str = "dense/0"):
         for number, (_, depth, _) in enumerate(frames):
             data = b"160&120&1&" + depth.astype("<f4").tobytes()
             (maps / f"photo {number}.png.geometric.bin").write_bytes(data)
+            unchecked = b"160&120&1&" + (2 * depth).astype("<f4").tobytes()
+            (maps / f"photo {number}.png.photometric.bin").write_bytes(unchecked)
     model = folder / "sparse" if form == "dense" else folder / "sparse" / "0"
     model.mkdir(parents=True)
     for number, (image, *_) in enumerate(frames):
@@ -268,7 +288,8 @@ def write_colmap(project, frames, form: str, dense: str = "dense/0"):
     return project
 
 
-def write_tum(folder, frames, _):
+def write_tum(folder, frames, K=CENTRED):
+    """As on the benchmark's page of file formats."""
     lines = []
     for number, (image, depth, pose) in enumerate(frames):
         time = 1300000000 + number / 10
@@ -277,54 +298,31 @@ def write_tum(folder, frames, _):
         codes = np.uint16(np.where(depth < 13, depth, 0) * 5000)
         write_png16(folder / "depth" / f"{time + 0.01:.6f}.png", codes)
     np.savetxt(folder / "groundtruth.txt", lines, "%.6f", header="timestamp tx ty tz qx qy qz qw")
-    np.savetxt(folder / "intrinsics.txt", [[80, 0, 79.5], [0, 80, 59.5], [0, 0, 1]])
+    np.savetxt(folder / "intrinsics.txt", K)
 
 
-def write_polycam(folder, frames, _):
+def write_polycam(folder, frames, K=CENTRED, kind=""):
+    """As in the README of Polycam's polyform."""
+    root = folder / "keyframes"
     for number, (image, depth, pose) in enumerate(frames):
-        camera = {"fx": 80, "fy": 80, "cx": 79.5, "cy": 59.5, "width": WIDTH, "height": HEIGHT}
-        for row, values in enumerate(from_opencv(pose, "camera_to_world", "opengl")[:3]):
-            camera |= {f"t_{row}{column}": value for column, value in enumerate(values)}
-        root = folder / "keyframes"
-        write_image(root / "images" / f"{number}.jpg", image)
-        write_png16(root / "depth" / f"{number}.png", np.uint16(np.minimum(depth, 60) * 1000))
-        (root / "cameras").mkdir(exist_ok=True)
-        (root / "cameras" / f"{number}.json").write_text(json.dumps(camera))
+        camera = {"fx": K[0, 0], "fy": K[1, 1], "cx": K[0, 2], "cy": K[1, 2]}
+        camera |= {f"t_{i}{j}": it for (i, j), it in np.ndenumerate(in_axes(pose, "opengl")[:3])}
+        put(root / f"{kind}cameras/{number}.json", json.dumps(camera))
+        put(root / f"{kind}images/{number}.jpg", image)
+        put(root / f"depth/{number}.png", np.uint16(np.minimum(depth, 60) * 1000))
 
 
-def write_record3d(folder, frames, _):
+def write_record3d(folder, frames, K=CENTRED):
     poses = []
     for number, (image, depth, pose) in enumerate(frames):
-        pose = from_opencv(pose, "camera_to_world", "opengl")
+        pose = in_axes(pose, "opengl")
         poses.append([*Rotation.from_matrix(pose[:3, :3]).as_quat(), *pose[:3, 3]])
-        write_image(folder / "rgb" / f"{number}.jpg", image)
-        (folder / "depth").mkdir(exist_ok=True)
-        (folder / "depth" / f"{number}.exr").write_bytes(exr(depth.astype(np.float32)))
-    about = {"poses": poses, "K": [80, 0, 0, 0, 80, 0, 79.5, 59.5, 1], "w": WIDTH, "h": HEIGHT}
-    (folder / "metadata.json").write_text(json.dumps(about))
+        put(folder / f"rgb/{number}.jpg", image)
+        put(folder / f"depth/{number}.exr", exr_bytes({"R": np.float32(depth)}, compression=0))
+    put(folder / "metadata.json", json.dumps({"poses": poses, "K": K.T.ravel().tolist()}))
 
 
-def exr(values: np.ndarray) -> bytes:
-    """An OpenEXR file with one channel R of float32, uncompressed."""
-    height, width = values.shape
-    window = struct.pack("<4i", 0, 0, width - 1, height - 1)
-    data = struct.pack("<II", 20000630, 2)
-    channels = b"R\0" + struct.pack("<iiii", 2, 0, 1, 1) + b"\0"
-    for name, kind, value in (
-        (b"channels", b"chlist", channels),
-        (b"compression", b"compression", b"\0"),
-        (b"dataWindow", b"box2i", window),
-        (b"displayWindow", b"box2i", window),
-    ):
-        data += name + b"\0" + kind + b"\0" + struct.pack("<i", len(value)) + value
-    data += b"\0"
-    start = len(data) + 8 * height
-    data += b"".join(struct.pack("<Q", start + y * (8 + 4 * width)) for y in range(height))
-    rows = [struct.pack("<ii", y, 4 * width) + row.tobytes() for y, row in enumerate(values)]
-    return data + b"".join(rows)
-
-
-def write_arkitscenes(folder, frames, _):
+def write_arkitscenes(folder, frames, K=CENTRED):
     lines = []
     for number, (image, depth, pose) in enumerate(frames):
         inverse = np.linalg.inv(pose)
@@ -334,9 +332,8 @@ def write_arkitscenes(folder, frames, _):
         write_image(folder / "lowres_wide" / f"{name}.png", image)
         codes = np.uint16(np.minimum(depth, 60) * 1000)
         write_png16(folder / "lowres_depth" / f"{name}.png", codes)
-        (folder / "lowres_wide_intrinsics").mkdir(exist_ok=True)
-        camera = folder / "lowres_wide_intrinsics" / f"{name}.pincam"
-        camera.write_text("160 120 80 80 79.5 59.5")
+        camera = f"{image.shape[1]} {image.shape[0]} {K[0, 0]} {K[1, 1]} {K[0, 2]} {K[1, 2]}"
+        put(folder / f"lowres_wide_intrinsics/{name}.pincam", camera)
     np.savetxt(folder / "lowres_wide.traj", lines)
 
 
@@ -354,7 +351,7 @@ def write_arkitscenes(folder, frames, _):
     ],
 )
 def test_captures_become_sequences_that_fit(frames, tmp_path, capsys, write, form):
-    write(tmp_path / "in", frames, form)
+    write(tmp_path / "in", frames, form or CENTRED)
     call(tools.main, "convert", tmp_path / "in", tmp_path / "out")
     output = capsys.readouterr().out
     fit = re.search(r"8 frames, depth on \d+% of the pixels, .*; \w+ inliers: (\d+)%", output)
@@ -363,7 +360,7 @@ def test_captures_become_sequences_that_fit(frames, tmp_path, capsys, write, for
     scale = None
     for number, (_, depth, pose) in enumerate(frames):
         frame = reader.read(0, number)
-        assert np.allclose(frame.intrinsics, [[80, 0, 79.5], [0, 80, 59.5], [0, 0, 1]])
+        assert np.allclose(frame.intrinsics, CENTRED)
         stored = reader.depth(frame.depth)
         known = (stored > 0) & (depth > 0)
         ratio = np.median(stored[known] / depth[known])
@@ -372,3 +369,4 @@ def test_captures_become_sequences_that_fit(frames, tmp_path, capsys, write, for
         assert np.allclose(frame.pose[:3, :3], pose[:3, :3], atol=1e-5)
         assert np.allclose(frame.pose[:3, 3], scale * pose[:3, 3], atol=0.02)
     assert form or scale == pytest.approx(1, rel=1e-3)
+    assert reader.in_metres(0) == (write is not write_colmap)

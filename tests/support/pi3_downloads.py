@@ -41,8 +41,10 @@ def number_of(image: np.ndarray) -> int:
 
 
 def wall(n: int, unit: float | None = None, shape=(HEIGHT, WIDTH)) -> np.ndarray:
-    """Depth in float32, or in 16 bits with so many units a metre."""
-    return np.full(shape, distance(n) * (unit or 1), np.uint16 if unit else np.float32)
+    """Depth in float32, or in 16 bits with so many units a metre. One pixel has none."""
+    depth = np.full(shape, distance(n) * (unit or 1), np.uint16 if unit else np.float32)
+    depth[1, -2] = 0
+    return depth
 
 
 def camera(name: str) -> np.ndarray:
@@ -114,7 +116,7 @@ def re10k(root):
         lines = ["the address of the video"]
         for n in range(count):
             to_camera = np.linalg.inv(pose(n, LONG_CIRCLE))[:3]
-            lines.append(f"{33367 * n} 0.5 0.75 0.5 0.5 0 0 {words(to_camera)}")
+            lines.append(f"{33367 * n} 0.5 0.75 0.53125 0.4375 0 0 {words(to_camera)}")
             if name != "b":
                 put(root / f"{name}/images/{n:04d}.png", image(n))
         put(root / f"test/{name}.txt", "\n".join(lines) + "\n")
@@ -122,13 +124,14 @@ def re10k(root):
 
 
 def sintel(root):
-    """alley_1 is not part of the benchmark. The top row is beyond 70 m."""
+    """alley_1 is not part of the benchmark. The top row is beyond 70 m, and ends at 80."""
     tag = struct.pack("<f", 202021.25)
     for name, count in {"alley_1": 3, "alley_2": 18}.items():
         for n in range(count):
             file = f"{name}/frame_{n + 1:04d}"
             depth = wall(n)
             depth[0] = 75
+            depth[0, -2:] = 79.5, 80
             numbers = np.append(camera("sintel"), np.linalg.inv(pose(n))[:3])
             put(root / f"training/final/{file}.png", image(n))
             size = struct.pack("<ii", WIDTH, HEIGHT)
@@ -181,11 +184,12 @@ def seven_scenes(root):
 
 
 def nrgbd(root):
-    """The top row is beyond 10 m."""
+    """The top row is beyond 10 m, but for its first pixel."""
     lines = []
     for n in range(501):
         depth = wall(n, 1000)
         depth[0] = 10_001
+        depth[0, 0] = 10_000
         put(root / f"kitchen/images/img{n}.png", image(n))
         put(root / f"kitchen/depth/depth{n}.png", depth)
         lines += map(words, pose(n) @ np.diag([1, -1, -1, 1]))
