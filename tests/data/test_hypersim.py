@@ -26,6 +26,7 @@ from pi3.dataset import Mixture
 from pi3.formats import agreement
 from pi3.readers import find_reader, open_reader
 
+pytestmark = pytest.mark.usefixtures("run_opencv_once")
 expensive = pytest.mark.expensive
 A, B, C, D = (f"ai_001_00{number}" for number in range(1, 5))
 LENSES = {

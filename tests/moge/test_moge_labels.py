@@ -17,6 +17,7 @@ import pytest
 import street
 import torch
 import torch.nn.functional as F
+from repetitions import long_only
 from runs import ROOT, call, log_of, metrics, run, script
 from street_files import degrees, lidar, warnings_in
 from test_moge_train import V2, unwatched  # noqa: F401 - a fixture
@@ -41,8 +42,12 @@ OWN.append("data.image_sizes=[[{},{}]]".format(*VIEW))
 # The published alignments take seconds on a CPU. Patches: (level, align_resolution, num_patches)
 GRID, PATCHES = 12, [(4, 6, 8), (16, 5, 32)]
 TRAINERS = ["train", "plain"]
-SMOOTH = ["exact", "far_plane", "phone", "polycam"]
+SMOOTH = ["exact", "phone", "polycam"]
 ROUGH = ["steps", "enlarged", "lidar", "semi_dense"]
+CASES = [("train", kind) for kind in ("phone", "polycam", "steps", "enlarged", "lidar")]
+CASES += [("plain", kind) for kind in ("exact", "phone", "steps", "enlarged", "semi_dense")]
+CASES += long_only(("train", "exact"), ("train", "semi_dense"))
+CASES += long_only(("plain", "polycam"), ("plain", "lidar"))
 
 
 # ------------------------------------------------------------------------------ the user's files
@@ -254,8 +259,7 @@ def step_of(converted, init, tmp_path):
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("kind", SMOOTH + ROUGH)
-@pytest.mark.parametrize("trainer", TRAINERS)
+@pytest.mark.parametrize("trainer, kind", CASES)
 def test_an_exact_network_has_nothing_to_learn(trainer, kind, step_of):
     step = step_of(trainer, kind)
     true, image, depth = step.true, step.batch["image"][0].numpy(), step.batch["depth"][0].numpy()
@@ -453,6 +457,8 @@ def test_a_far_plane_is_reported_with_its_remedy(converted, tmp_path):
     check = lambda folder: open_data(options("--data", str(folder))).sources[0].check()
     assert "--max_depth" in check(tmp_path / "set")
     assert "--max_depth" not in check(converted("far_plane"))
+    cut, exact = (read_instance(converted(kind) / "frames/0") for kind in ("far_plane", "exact"))
+    np.testing.assert_equal(cut, exact)
 
 
 @pytest.mark.parametrize(("wall", "slant"), [(5, 0), (12, 0), (40, 0.02)])

@@ -5,7 +5,6 @@ import math
 import pytest
 import torch
 import torch.nn.functional as F
-from repetitions import repetition
 from torch import nn
 
 from common.config import Config
@@ -91,7 +90,7 @@ def test_checkpointing_keeps_less_and_changes_nothing(section):
         assert torch.equal(gradient, plain[name]), name
 
 
-@repetition  # of test_pi3_model.py, which compiles the same DINOv2 blocks for changing sizes
+@pytest.mark.slow  # test_pi3_model.py compiles the same DINOv2 blocks for changing sizes
 def test_compiled_blocks_change_nothing():
     """As train.py compiles them, for any size. Both versions have the same."""
     torch.manual_seed(0)

@@ -18,6 +18,7 @@ from runs import (
     checkpoint,
     generated,
     metrics,
+    once,
     run,
     run_until_sigterm,
     same_end,
@@ -81,9 +82,10 @@ def tiny(images, tmp_path):
 @pytest.fixture(scope="session")
 def straight(images, tmp_path_factory):
     """A run of 4 steps of 2 images without a stop, with which others are compared."""
-    folder = tmp_path_factory.mktemp("straight")
-    run(*TINY, "--data.datasets.0.path", images, "--workspace", folder, *STRAIGHT.split())
-    return folder
+    words = *TINY, *STRAIGHT.split(), "--data.datasets.0.path", images
+    return once(
+        tmp_path_factory, "moge_straight", lambda folder: run(*words, "--workspace", folder)
+    )
 
 
 @repetition  # of test_pi3_train.py: a stopped and resumed run is bit-identical
@@ -107,6 +109,9 @@ def test_the_users_command(images, tmp_path):
         --enable_mixed_precision True --enable_mlflow True --vis_every 1 --num_vis_images 2"""
     small = """--allow_random_backbone true --data.image_sizes [[56,42],[42,56]] --max_steps 1
         --workers 1 --log_every 1 --validate_every 1 --validate_images 1 --data.check false
+        --loss.synthetic.global.params.align_resolution 16
+        --loss.lidar.global.params.align_resolution 16
+        --loss.synthetic.patch_4.params.align_resolution 8
         --loss.synthetic.patch_16.params.num_patches 16
         --loss.synthetic.patch_64.params.num_patches 64"""
     exact = {"name": "exact", "path": str(images), "label_type": "synthetic"}
@@ -150,6 +155,7 @@ def test_version_2_trains_and_is_fine_tuned_without_a_head(images, tmp_path):
     words += ["--loss.synthetic.patch_16.params.num_patches", 16, "--accumulation", 1]
     words += ["--loss.synthetic.patch_64.params.num_patches", 64]
     words += ["--loss.synthetic.global.params.align_resolution", 16]
+    words += ["--loss.synthetic.patch_4.params.align_resolution", 8]
     run(*words, "--model", json.dumps(V2), "--workspace", tmp_path / "a", ranks=2)
     row = metrics(tmp_path / "a")[1]
     assert {"loss/normal_map", "loss/mask", "loss/patch_64"} <= row.keys()
@@ -243,10 +249,10 @@ def test_corrupt_images_are_replaced_and_counted(images, tiny, tmp_path):
     shutil.copytree(images, root)
     image = root / "train" / "0002" / "image.jpg"
     image.write_bytes(image.read_bytes()[:100])
-    words = ("--data.datasets.0.path", root, "--max_steps", "6", "--max_bad_fraction", "1")
-    output = run(*tiny("run", *words))
+    words = ("--data.datasets.0.path", root, "--max_steps", "2", "--max_bad_fraction", "1")
+    output = run(*tiny("run", *words, "--batch_size", "3"))
     assert output.count("bad sample replaced") == 1 and str(image) in output
-    assert metrics(tmp_path / "run")[6]["train/bad_samples"] >= 1
+    assert metrics(tmp_path / "run")[2]["train/bad_samples"] >= 1
 
 
 def test_published_configs_describe_the_published_networks():

@@ -10,6 +10,7 @@ import pytest
 import runs
 import torch
 from option_trials import BASELINES, Bench
+from repetitions import long_only
 
 import pi3.model
 import pi3.plain
@@ -47,7 +48,7 @@ def old(words, tmp_path_factory):
     return folder
 
 
-@pytest.mark.parametrize("resumes", [False, True])
+@pytest.mark.parametrize("resumes", [False, *long_only(True)])
 def test_two_ranks_train_the_encoder(resumes, words, old, tmp_path):
     if resumes:
         shutil.copytree(old / "begun", tmp_path, dirs_exist_ok=True)

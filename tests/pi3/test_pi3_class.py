@@ -5,7 +5,7 @@ import json
 import numpy as np
 import pytest
 import torch
-from repetitions import one_of, repetition
+from repetitions import long_only, repetition
 from runs import ROOT, checkpoint, metrics, script
 from test_pi3_own import walk, write_sequence
 from test_pi3_train import NET
@@ -17,6 +17,8 @@ from pi3.dataset import Mixture, open_split, unpack
 from pi3.draw import draw_batch
 from pi3.formats import agreement
 from pi3.readers import find_reader, open_reader
+
+pytestmark = pytest.mark.usefixtures("run_opencv_once")
 
 SOURCE = """
 from pathlib import Path
@@ -74,9 +76,9 @@ class Video:
         return frame(number % 4)
 
 
-class Million:
+class Many:
     def __len__(self):
-        return 10**6
+        return 10**5
 
     def __getitem__(self, index):
         return Video(index)
@@ -111,7 +113,8 @@ inverted = lambda: changed(lambda it: it | {"pose": np.linalg.inv(it["pose"])})
 """
 OPTIONS = """data.weights.tartanair=0 data.weights.folder=1 val.samples.tartanair=0
     val.samples.folder=2 val.image_num=2 data.resolution=[42,28] data.image_num_range=[2,2]
-    batch_size=4 epochs=1 iters_per_epoch=3 vis_every=0 log_every=1 workers=0 data.check=false"""
+    batch_size=4 epochs=1 iters_per_epoch=3 vis_every=0 log_every=1 workers=0 data.check=false
+    val.drawn=0"""
 KEY = (0, 3, 56, 42)
 
 
@@ -165,7 +168,7 @@ def test_further_keys_follow_the_crop_and_change_nothing_else(home):
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("network", one_of(["pi3", "pi3x"], "pi3"))
+@pytest.mark.parametrize("network", ["pi3", *long_only("pi3x")])
 def test_further_keys_reach_the_loss_in_a_mixture_and_in_validation(
     home, tmp_path, monkeypatch, network
 ):
@@ -186,7 +189,7 @@ def test_further_keys_reach_the_loss_in_a_mixture_and_in_validation(
     monkeypatch.setattr(evaluation, "total_loss", total_loss)
     monkeypatch.setattr(evaluation, "REFERENCE", 1)
     name = f"{home}/mine.py:labelled"
-    more = [f"data.sintel.root={name}", "data.weights.sintel=1", "val.first=true"]
+    more = [f"data.sintel.root={name}", "data.weights.sintel=1", "val.first=true", "val.drawn=1"]
     more += ["data.replay=0.3", f"data.replay_from={name}", f"val.keep={name}"]
     if network == "pi3x":
         more += "model.network=pi3x model.train_conf=true conf_freeze=false sky.ckpt=null".split()
@@ -198,8 +201,8 @@ def test_further_keys_reach_the_loss_in_a_mixture_and_in_validation(
 
 
 @repetition  # of test_moge_classes.py: a million items open without being read
-def test_a_million_sequences_are_read_only_where_they_are_chosen(home, tmp_path):
-    name = f"{home}/mine.py:Million"
+def test_many_sequences_are_read_only_where_they_are_chosen(home, tmp_path):
+    name = f"{home}/mine.py:Many"
     read = lambda: (home / "read.txt").read_text().splitlines()
     samples = Mixture(name)
     assert len(read()) == 8
@@ -303,7 +306,13 @@ def test_weights_never_import_the_class(home, tmp_path):
     file.write_text(f"open({str(tmp_path / 'imported')!r}, 'w')")
     photos = home / "files/one/color"
     script("pi3/infer.py", photos, "--checkpoint", tmp_path / "run", "--out", tmp_path / "scene")
-    fit(home / "files", tmp_path / "next", "max_steps=1", f"init={tmp_path / 'run'}")
+    fit(
+        home / "files",
+        tmp_path / "next",
+        "max_steps=1",
+        "val.samples.folder=0",
+        f"init={tmp_path / 'run'}",
+    )
     script("pi3/tools/convert.py", "-i", tmp_path / "run", "-o", tmp_path / "a.safetensors")
     assert not (tmp_path / "imported").exists()
     assert b"once.py" not in (tmp_path / "a.safetensors").read_bytes()

@@ -6,6 +6,7 @@ import pytest
 import torch
 from test_pi3_class import fit
 from test_pi3_own import walk, write_sequence
+from test_pi3_settings import quick_refinement  # noqa: F401 - a fixture
 from test_pi3_train import WIDTHS
 
 from pi3.model import Pi3

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 import street
 import torch
+from repetitions import long_only
 from runs import ROOT, once, script
 from scipy.ndimage import maximum_filter, minimum_filter
 from scipy.spatial.transform import Rotation
@@ -23,6 +24,8 @@ from pi3.readers import RGBDFolder
 from pi3.training.pi3x_conditions import with_conditions
 from pi3.training.pi3x_loss import total_loss
 
+pytestmark = pytest.mark.usefixtures("run_opencv_once")
+
 STORED = (448, 252)
 VIEW = (224, 126)
 POSES = street.drive(3, 0.6)
@@ -30,8 +33,10 @@ EMPTY = (1,)
 # {storage: the relative error of its depth}
 KINDS = {"exact": 0.002, "sensor": 0.05, "phone": 0.05, "lidar": 0.002}
 KINDS |= {"far_plane": 0.002, "empty_frames": 0.002}
-CASES = [(kind, trainer) for kind in KINDS for trainer in ("pi3", "pi3x", "plain")]
+CASES = [(kind, trainer) for kind in KINDS for trainer in ("pi3", "plain")]
 CASES.remove(("far_plane", "plain"))  # it has no z_far: its users store 0, as in "exact"
+CASES += [("exact", "pi3x"), ("lidar", "pi3x")]  # it reads as pi3 does
+CASES += long_only(*((kind, "pi3x") for kind in KINDS if kind not in ("exact", "lidar")))
 
 
 def write_frames(folder: Path, frames, intrinsics: np.ndarray) -> Path:

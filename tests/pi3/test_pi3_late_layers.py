@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 import torch
 from numpy.testing import assert_equal
+from repetitions import long_only
 from runs import difference
 from test_pi3_model import X_SIZES, tiny_x
 
@@ -71,7 +72,7 @@ def test_a_failed_load_leaves_nothing_and_is_tried_again(whole, file):
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("lost", ["depth_emb", "ray_embed"])
+@pytest.mark.parametrize("lost", ["ray_embed", *long_only("depth_emb")])
 def test_a_file_without_one_of_them_fails_at_every_call(whole, file, lost):
     save({key: it for key, it in whole.state_dict().items() if not key.startswith(lost)}, file)
     model = weights.load_model(file)

@@ -25,6 +25,8 @@ from pi3.tools import colmap
 from pi3.training import pi3x_conditions
 from pi3.training import pi3x_loss as x_loss
 
+pytestmark = pytest.mark.usefixtures("run_opencv_once")
+
 PAGE = section("fine-tuning", "pi3 with poses and no depth")
 FLIGHT = ("--scenes", "1", "--val_scenes", "0", "--frames", "8", "--size", "180x240")
 SIZES = {"dim": 16, "depth": 2, "heads": 1}

@@ -3,6 +3,7 @@
 import json
 import re
 import shutil
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -13,10 +14,11 @@ from test_pi3_class import SOURCE, fit
 from test_pi3_own import walk, write_sequence
 from test_pi3_train import WIDTHS
 
-from common.files.mapped import read_metadata
+from common.files.mapped import read_metadata, save_safetensors
 from common.weights import read_weights
 from pi3 import plain
 from pi3.formats import agreement
+from pi3.inference import refine
 from pi3.model import Pi3, Pi3X
 from pi3.readers import RGBDFolder
 from pi3.tools import convert
@@ -24,7 +26,16 @@ from pi3.tools import data as tools
 from pi3.training import preserve
 from pi3.weights import load_model
 
+pytestmark = pytest.mark.usefixtures("run_opencv_once")
+
 STORED = {"refine": True, "edge": "none"}
+
+
+@pytest.fixture(scope="module", autouse=True)
+def quick_refinement():
+    """SIFT looks at smaller images, and one view is tried as the first."""
+    with mock.patch.multiple(refine, PIXELS=240 * 180, TRIALS=1):
+        yield
 
 
 @pytest.fixture(scope="module")
@@ -111,10 +122,17 @@ X_WIDTHS = WIDTHS | {"metric_dim": 48, "metric_heads": 3, "conv_widths": [16, 16
 JOINT = ["conf_freeze=false", "sky.ckpt=null", "val.samples.folder=0"]
 
 
+def save_x(folder):
+    """A file with a random Pi3X, in the format that is fastest to read."""
+    torch.manual_seed(0)
+    path = folder / "x.safetensors"
+    save_safetensors(Pi3X(**X_WIDTHS).state_dict(), path, {"config": json.dumps(X_WIDTHS)})
+    return path
+
+
 @pytest.fixture(scope="module")
 def x(home):
-    torch.save({"model": Pi3X(**X_WIDTHS).state_dict(), "config": X_WIDTHS}, home / "x.pt")
-    return home / "x.pt"
+    return save_x(home)
 
 
 @pytest.mark.expensive

@@ -204,6 +204,7 @@ def test_pi3x_trains_with_known_cameras_and_depth(
     truth = reader.depth(reader.read(0, 0).depth)
     assert np.median(depth[0]) == pytest.approx(np.median(truth[truth > 0]), rel=0.5)
     words = ["--checkpoint", whole, "--kind", "tartanair", "--data", scenes, "--limit", "1"]
+    words += ["--no_check"]
     for known in ([], ["--conditions", "depths", "rays", "poses"]):
         call(monkeypatch, evaluation, *words, "--metrics", "depth", "trajectory", *known)
         assert "metric_abs_rel" in capsys.readouterr().out
@@ -567,7 +568,7 @@ def test_inference_options(sequences, tmp_path, monkeypatch, capsys):
     assert np.load(out / "cameras.npz")["names"].tolist() == ["000", "003"]
 
 
-@pytest.mark.expensive
+@pytest.mark.slow
 def test_overfitted_network_knows_poses_and_points_and_not_the_order_of_its_views(scenes):
     """60 steps on one sample: poses and points come out; permuted views give permuted outputs."""
     reader = TartanAir(scenes)

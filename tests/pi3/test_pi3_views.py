@@ -8,13 +8,14 @@ import numpy as np
 import pytest
 import street
 import torch
+from repetitions import long_only
 from runs import ROOT, metrics, run, same_end, script
 from scipy.sparse.csgraph import connected_components
 from scipy.spatial.transform import Rotation
 from test_pi3_data import small_scenes
 from test_pi3_labels import own, plain_batch, write_frames
 from test_pi3_own import walk, write_colmap, write_sequence
-from test_pi3_settings import X_WIDTHS
+from test_pi3_settings import X_WIDTHS, save_x
 
 from common import data
 from pi3.dataset import Mixture, prepare
@@ -24,6 +25,8 @@ from pi3.readers import RGBDFolder
 from pi3.training import preserve
 from pi3.training.pi3x_conditions import with_conditions
 from pi3.training.pi3x_loss import total_loss
+
+pytestmark = pytest.mark.usefixtures("run_opencv_once")
 
 SIZE = (56, 42)
 IMAGE = np.random.default_rng(0).integers(256, size=(42, 56, 3), dtype=np.uint8)
@@ -85,8 +88,15 @@ def is_connected(poses) -> bool:
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("source", ["folder", "class", "plain"])
-@pytest.mark.parametrize("lines, photos", [(1, 100), (4, 30)], ids=["line", "grid"])
+@pytest.mark.parametrize(
+    "source, lines, photos",
+    [
+        ("folder", 1, 100),
+        ("folder", 4, 30),
+        ("plain", 4, 30),
+        *long_only(("plain", 1, 100), ("class", 1, 100), ("class", 4, 30)),
+    ],
+)
 def test_the_views_of_a_drone_are_connected(tmp_path, source, lines, photos):
     root = (as_class if source == "class" else as_folder)(tmp_path, flight(lines, photos))
     for views in (2, 8):
@@ -194,12 +204,10 @@ def test_a_class_may_have_a_scale_in_its_poses(tmp_path):
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize(
-    "key, value", [("depth_scale", 100), ("pose_scale", 10), ("pose_scale", 1000)]
-)
-def test_the_check_names_the_correction_that_gives_metres(tmp_path, key, value):
-    reader = RGBDFolder(write_sequence(tmp_path, walk(8), **{key: value}))
-    with pytest.raises(ValueError, match=rf"{key}={value}\b"):
+def test_the_check_names_the_correction_that_gives_metres(tmp_path):
+    """test_pi3_own.py has the factors that only one unit explains."""
+    reader = RGBDFolder(write_sequence(tmp_path, walk(8), pose_scale=10))
+    with pytest.raises(ValueError, match=r"pose_scale=10\b"):
         agreement.check([reader])
 
 
@@ -234,10 +242,12 @@ def command(tmp_path_factory) -> list:
     """Fine-tunes a tiny Pi3X on a drone's photos, whose lengths are not metres."""
     folder = tmp_path_factory.mktemp("drone")
     as_folder(folder / "data", flight(1, 30), empty=[7])
-    torch.manual_seed(0)
-    torch.save({"model": Pi3X(**X_WIDTHS).state_dict(), "config": X_WIDTHS}, folder / "x.pt")
     words = ["pi3/train.py", "--config", ROOT / "pi3/configs/own.yaml", "--steps", 2]
-    words += [f"data.folder.root={folder}/data", f"init={folder}/x.pt", "data.folder.metres=false"]
+    words += [
+        f"data.folder.root={folder}/data",
+        f"init={save_x(folder)}",
+        "data.folder.metres=false",
+    ]
     words += ["data.resolution=[56,42]", "data.image_num_range=[3,3]", "batch_size=3", "lr=0.001"]
     words += ["workers=0", "log_every=1", "val.samples.folder=0", "data.check=false", "amp=off"]
     return [*words, "clip_loss=null", "checkpointing=false"]
@@ -247,11 +257,10 @@ def command(tmp_path_factory) -> list:
 @pytest.mark.parametrize(
     "options",
     [
-        "preserve=[confidence]",
         "data.replay=0.1",
-        "data.replay=0.1 data.replay_from={scenes}",
-        "data.weights.tartanair=0.1 data.tartanair.root={scenes}",
         "preserve=[]",
+        *long_only("data.replay=0.1 data.replay_from={scenes}"),
+        *long_only("data.weights.tartanair=0.1 data.tartanair.root={scenes}"),
     ],
 )
 def test_only_an_empty_list_ends_the_scales_distillation(
@@ -277,6 +286,7 @@ def test_moved_views_and_an_added_protection_resume_exactly(command, tmp_path):
     for name, more in (("a", []), ("b", ["max_steps=1"]), ("b", [])):
         script(*command, "preserve=[confidence]", f"workspace={tmp_path / name}", *more)
     same_end(tmp_path / "a", tmp_path / "b", 2)
+    assert metrics(tmp_path / "a")[2]["loss/preserved_scale"] > 0
 
 
 @pytest.mark.slow
