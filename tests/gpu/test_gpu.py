@@ -302,7 +302,7 @@ def test_lbm_says_what_cuda_graphs_need():
 # ------------------------------------------------------------------------------ the other scripts
 
 
-@cases(lbm="h100")  # test_plain.py runs pi3 on the other card
+@cases(lbm="h100")
 def test_plain_training(name, card, tmp_path, tmp_path_factory):
     data = runs.generated(tmp_path_factory, name, *test_plain.SYNTH[name].split())
     samples = data / {"lbm": "movi_f", "stereo": "train"}.get(name, "")
