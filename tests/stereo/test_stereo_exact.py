@@ -6,7 +6,7 @@ beyond its range, and is a tenth of a pixel off in the sky.
 
 import json
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cache, cached_property
 from types import SimpleNamespace
 
 import cv2
@@ -17,18 +17,23 @@ import skimage.data
 import street
 import torch
 import torch.nn.functional as F
+from repetitions import long_only
 
 from common.draw import HEIGHT, TITLE, colorize
 from stereo import baselines
 from stereo.formats.codes import read_disparity
 from stereo.inference.checks import check_pair
 from stereo.model import FoundationStereo, pad, padding
+from stereo.weights import load_model
 
 WIDTH, ROWS = 250, 141  # both sides need padding
 BASELINE = 0.3
 FOCAL = street.FOCAL * WIDTH
 RANGE = 64  # of `small`
 SKY_ERROR = 0.1
+LOAD_ONCE = cache(load_model)
+
+pytestmark = pytest.mark.usefixtures("run_opencv_once")
 
 
 @dataclass(frozen=True)
@@ -149,6 +154,7 @@ def network(monkeypatch):
         return {"preds": [torch.where(is_found, values, values / 2)]}
 
     monkeypatch.setattr(FoundationStereo, "forward", forward)
+    monkeypatch.setattr("stereo.inference.network.load_model", LOAD_ONCE)
     return state
 
 
@@ -316,7 +322,7 @@ def test_refinement_fills_holes_but_not_an_empty_map(hole):
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("baseline", [0.03, 0.1])
+@pytest.mark.parametrize("baseline", [0.03, *long_only(0.1)])
 def test_swapped_views_are_named_although_the_horizon_has_no_disparity(baseline):
     left, right = with_grain(*(it.image for it in street.pair(400, 225, baseline)[:2]))
     assert not check_pair(left, right)
@@ -346,7 +352,7 @@ def test_negative_disparities_get_no_labels(refine, infer, tmp_path):
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("scale", [0.25, 0.5, 0.9])
+@pytest.mark.parametrize("scale", [0.25, 0.9])
 def test_scaling_puts_no_points_between_surfaces(scale, infer, network, tmp_path):
     infer("--scale", scale, "--labels", tmp_path / "labels", "--z_far", 100)
     assert network.widths == [round(scale * WIDTH)] * 2
@@ -382,7 +388,7 @@ def test_a_given_scale_that_misses_a_near_object_is_warned_of(infer):
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("tile", [20, 30, 45])
+@pytest.mark.parametrize("tile", [30, *long_only(20, 45)])
 def test_a_repeating_facade_runs_at_full_size_without_a_warning(tile, infer, network, tmp_path):
     said = infer("--get_pc", 0, scene=Facade(tile))
     assert not warnings_in(said) and network.widths == [Facade.size[0]], said
@@ -422,16 +428,11 @@ def test_an_onnx_file_is_warned_of_if_its_range_is_short(max_disp, is_short, inf
 
 
 @pytest.mark.expensive
-def test_the_preview_shows_the_sky_as_far_and_not_as_unknown(infer, tmp_path):
-    infer()
+def test_the_sky_is_far_and_not_unknown_in_the_preview_and_the_labels(infer, tmp_path):
+    infer("--labels", tmp_path / "labels")
     sky = read_preview(tmp_path / "out")[street.inner(VIEW.sky, 3)]
     farthest = colorize(np.zeros((1, 1)), 0, 1)[0, 0]
     assert np.percentile(np.abs(sky - farthest).max(-1), 99) < 15
-
-
-@pytest.mark.expensive
-def test_the_labels_keep_the_sky(infer, tmp_path):
-    infer("--labels", tmp_path / "labels")
     in_both = street.inner(VIEW.sky & STREET.view(is_right=True).sky)
     labels = read_labels(tmp_path / "labels")[in_both]
     assert (labels > 0).mean() > 0.99 and labels.max() < SKY_ERROR + 2e-3

@@ -1,11 +1,14 @@
 """stereo's labels, from a user's files to the loss: an exact network has nothing to learn."""
 
+from functools import cache
+
 import cv2
 import numpy as np
 import pytest
 import street
 import torch
 import torch.nn.functional as F
+from repetitions import long_only
 from runs import ROOT, script
 from street_files import lidar, warnings_in
 
@@ -18,6 +21,8 @@ from stereo.tools import collage
 WIDTH, HEIGHT = 768, 384
 BASELINE = 0.3
 PRODUCT = street.FOCAL * WIDTH * BASELINE  # of depth and disparity
+
+pytestmark = pytest.mark.usefixtures("run_opencv_once")
 
 
 def write_pair(folder, left, right, values):
@@ -85,12 +90,18 @@ def stored(kind: str, depth: np.ndarray) -> np.ndarray:
     return 16 * PRODUCT / depth * (depth < 40) * (street.smooth(depth.shape) < 0.8)
 
 
+@cache
+def scene() -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+    """Both images, and the depth of the left one."""
+    left, right, _ = street.pair(WIDTH, HEIGHT, BASELINE, lorry=5)
+    return with_ramps(left.image), with_ramps(right.image), left.depth
+
+
 @pytest.fixture(scope="module", params=["sensor steps and holes", "lidar", "far plane"])
 def converted(request, tmp_path_factory):
     folder = tmp_path_factory.mktemp("street")
-    left, right, _ = street.pair(WIDTH, HEIGHT, BASELINE, lorry=5)
-    images = with_ramps(left.image), with_ramps(right.image)
-    write_pair(folder / "in/street", *images, stored(request.param, left.depth))
+    left, right, depth = scene()
+    write_pair(folder / "in/street", left, right, stored(request.param, depth))
     assert not warnings_in(convert(folder))
     return folder
 
@@ -182,7 +193,7 @@ def millimetres(disparity: np.ndarray) -> np.ndarray:
     [
         (1920, 256, [(20, 60), (0.6, 2.2), (8, 30)]),
         (1920, 256, [(0.6, 2.2)]),
-        (3840, 128, [(40, 90), (5, 16)]),
+        *long_only((3840, 128, [(40, 90), (5, 16)])),
     ],
 )
 def test_a_distant_pair_has_the_unit_of_its_set(width, factor, ranges, tmp_path):
@@ -194,7 +205,7 @@ def test_a_distant_pair_has_the_unit_of_its_set(width, factor, ranges, tmp_path)
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("tables", [(60, 66, 73), (60, 60.1, 60.2), (60,)], ids=str)
+@pytest.mark.parametrize("tables", [(60, 60.1, 60.2), (60,), *long_only(((60, 66, 73),))], ids=str)
 def test_depth_of_a_table_from_above_keeps_a_plain_box(tables, tmp_path):
     """All matches of a pair lie at nearly one distance."""
     write = lambda i, low: write_wall(tmp_path / f"in/{i}", low, low + 0.3, millimetres, box=12)
@@ -204,16 +215,20 @@ def test_depth_of_a_table_from_above_keeps_a_plain_box(tables, tmp_path):
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("lows", [(30,), (30, 41)], ids=str)
-@pytest.mark.parametrize("encode", [times(10), times(1000), millimetres], ids=["10", "1000", "mm"])
-def test_a_narrow_range_in_an_unusual_unit(encode, lows, tmp_path):
+@pytest.mark.parametrize(
+    "unit, lows",
+    [(10, (30,)), (1000, (30, 41)), ("mm", (30,)), *long_only((10, (30, 41)), ("mm", (30, 41)))],
+    ids=str,
+)
+def test_a_narrow_range_in_an_unusual_unit(unit, lows, tmp_path):
+    encode = millimetres if unit == "mm" else times(unit)
     truths = [write_wall(tmp_path / f"in/{low}", low, low + 2, encode) for low in lows]
     assert not warnings_in(convert(tmp_path))
     assert_labels(tmp_path, truths, 0.1)
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("factors", [(256, 16, 256), (128, 100, 128)], ids=str)
+@pytest.mark.parametrize("factors", [(128, 100, 128), *long_only(((256, 16, 256),))], ids=str)
 def test_a_set_that_mixes_units_keeps_them(factors, tmp_path):
     write = lambda i: write_wall(tmp_path / f"in/{i}", 10, 25 + i, times(factors[i]), 800)
     truths = [write(i) for i in range(3)]

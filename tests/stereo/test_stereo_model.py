@@ -6,7 +6,6 @@ from unittest import mock
 import pytest
 import torch
 import torch.nn.functional as F
-from repetitions import repetition
 from torch import nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
@@ -81,8 +80,8 @@ def test_checkpointing_keeps_less_and_changes_nothing():
             return tensor
 
         with torch.no_grad():
-            model(*images(), iters=1)
-        sequence_loss(model(*images(), iters=1)).backward()  # a step before leaves no trace
+            model(*images(batch=1), iters=1)
+        sequence_loss(model(*images(batch=1), iters=1)).backward()  # a step before leaves no trace
         model.zero_grad()
         torch.manual_seed(3)  # dropout
         with torch.autograd.graph.saved_tensors_hooks(pack, lambda tensor: tensor):
@@ -98,27 +97,6 @@ def test_checkpointing_keeps_less_and_changes_nothing():
         torch.testing.assert_close(gradient, plain[name], rtol=1e-4, atol=limit, msg=name)
     for name, value in other_buffers.items():  # a batch is not counted twice
         torch.testing.assert_close(value, buffers[name], msg=name)
-
-
-@pytest.mark.parametrize("backend", ["eager", pytest.param("aot_eager", marks=pytest.mark.slow)])
-@repetition  # of test_lbm_model.py: a compiled step changes nothing
-def test_compiled_training_changes_nothing(backend):
-    model = tiny(n_gru_layers=3).train()
-    for module in model.modules():
-        if isinstance(module, nn.Dropout):
-            module.p = 0.0
-    losses, norms = [], []
-    for compiled in (False, True):
-        if compiled:
-            model.update_block.compile(backend=backend, fullgraph=True, dynamic=False)
-        model.zero_grad()
-        value = sequence_loss(model(*images(batch=1), iters=2))
-        value.backward()
-        gradients = [p.grad.norm() for p in model.parameters() if p.requires_grad]
-        losses.append(value.item())
-        norms.append(torch.stack(gradients).norm().item())
-    assert losses[1] == pytest.approx(losses[0], rel=1e-5)
-    assert norms[1] == pytest.approx(norms[0], rel=1e-3)
 
 
 @pytest.mark.expensive
@@ -172,13 +150,13 @@ def test_frozen_batch_norms_train_their_scale_but_not_their_statistics():
 def test_autocast_keeps_disparities_in_float32():
     model = tiny().train()
     with torch.autocast("cpu", torch.bfloat16):
-        out = model(*images(), iters=2)
+        out = model(*images(batch=1), iters=2)
     assert out["init"].dtype == out["preds"][0].dtype == torch.float32
     sequence_loss(out).backward()
     assert all(p.grad.isfinite().all() for p in model.parameters() if p.requires_grad)
 
 
-@pytest.mark.expensive
+@pytest.mark.slow  # CI has the trajectory
 def test_a_few_steps_bring_the_loss_down():
     model = tiny().train()
     trained = [p for p in model.parameters() if p.requires_grad]

@@ -15,7 +15,7 @@ from stereo import augment, loss, model
 from stereo.dataset import AUGMENTATIONS, StereoDataset, StereoSet
 from stereo.eval import predictor
 from stereo.formats import extra_keys
-from stereo.readers import list_pairs, read_truth
+from stereo.readers import list_pairs, read_further, read_truth
 from stereo.weights import load_model
 
 SOURCE = '''
@@ -121,6 +121,8 @@ Smaller = lambda: changed(lambda it: {"disparity": it["disparity"][::2, ::2]})
 Coded = lambda: changed(lambda it: {"disparity": 256 * it["disparity"]})
 Reserved = lambda: changed(lambda it: {"label": 3})
 Twins = lambda: changed(lambda it: {"a": it["disparity"], "right_a": it["disparity"] > 0})
+MASKS = {"valid_mask": np.tri(H, W) > 0, "right_valid_mask": np.tri(H, W, 20) > 0}
+Valid = lambda: changed(lambda it: MASKS | {"right_a": it["right_disparity"], "b": it["disparity"]})
 Doubled = lambda: changed(lambda it: {"disparity": 2 * it["disparity"]})
 '''
 TRAIN = """stereo/train.py --config stereo/configs/tiny.yaml model.hidden_dims=[16,16,16]
@@ -170,17 +172,23 @@ def test_a_class_gives_the_samples_of_files_with_or_without_further_keys(options
                 assert np.array_equal(sample[key], other[key])
 
 
-@repetition  # of test_lbm_own_class.py: a class trains, validates and resumes as its files do
-def test_the_same_run_as_from_files_and_resumed_with_workers(file, folder, tmp_path):
+@pytest.mark.expensive
+def test_the_same_run_as_from_files_whose_weights_never_import_the_class(file, folder, tmp_path):
+    """Resumed with workers."""
+    source, workspace = tmp_path / "gone.py", tmp_path / "class"
+    shutil.copy(file, source)
     augmented = f"data.image_augmentation=[{','.join(AUGMENTATIONS)}]"
     train(folder, tmp_path / "files", augmented)
-    output = train(f"{file}:Labelled", tmp_path / "class", augmented, "max_steps=1")
+    output = train(f"{source}:Labelled", workspace, augmented, "max_steps=1")
     assert "has the extra keys box, depth, scene, camera" in output
-    train(f"{file}:Labelled", tmp_path / "class", augmented, "workers=2")
-    losses = [[row["loss/loss"] for row in metrics(it).values()] for it in tmp_path.iterdir()]
-    assert len(losses[0]) == 2 and losses[0] == losses[1]
-    train(f"{file}:Labelled", tmp_path / "straight", augmented)
-    same_end(tmp_path / "class", tmp_path / "straight", 2, but=("record",))
+    train(f"{source}:Labelled", workspace, augmented, "workers=2")
+    same_end(workspace, tmp_path / "files", 2, but=(".record",))
+
+    source.write_text(f"open({str(tmp_path / 'imported')!r}, 'w')")
+    images = folder / "0/left.png", folder / "0/right.png"
+    script("stereo/infer.py", *images, "--checkpoint", workspace, "--out", tmp_path / "out")
+    train(folder, tmp_path / "next", f"init={workspace}", "steps=1")
+    assert (tmp_path / "out/left.pfm").exists() and not (tmp_path / "imported").exists()
 
 
 @pytest.mark.slow
@@ -228,6 +236,16 @@ def test_what_the_other_camera_does_not_see_is_0():
     maps = extra_keys.exchange_views({"a": number, "right_b": number}, left, right)
     assert maps["a"].tolist() == [[2, 5, 6, 0, 0, 7, 8, 0]]
     assert maps["right_b"].tolist() == [[0, 1, 0, 0, 2, 3, 6, 7]]
+
+
+def test_each_view_has_its_mask_and_only_the_right_one_moves(file):
+    whole = list_pairs(f"{file}:Pairs")[0].arrays.disparities
+    pair = list_pairs(f"{file}:Valid", x_offset=3)[0]
+    moved = lambda values: np.pad(values[:, 3:], ((0, 0), (0, 3)))
+    assert np.array_equal(read_truth(pair), np.tril(whole["left"] + 3))
+    assert np.array_equal(read_truth(pair, "right"), moved(np.tril(whole["right"] + 3, 20)))
+    maps, _ = read_further(pair)
+    assert np.array_equal([maps["b"], maps["right_a"]], [whole["left"], moved(whole["right"])])
 
 
 @repetition  # of test_moge_classes.py: further keys reach the loss, the network and the validation
@@ -305,7 +323,7 @@ def test_a_further_input_reaches_the_network_everywhere(file, tmp_path, monkeypa
 @repetition  # of test_lbm_own_class.py, with another system
 def test_eval_scores_a_class_as_its_files(file, folder, tmp_path):
     def scores(path, *more) -> dict:
-        words = "stereo/eval.py --checkpoint small --iters 1 --limit 2 --no_check --scale 1"
+        words = "stereo/eval.py --checkpoint small --iters 1 --limit 2 --no_check --scale 0.4"
         script(*words.split(), "--data", path, "--out", tmp_path / "out.json", *more)
         return json.loads((tmp_path / "out.json").read_text())["small"]
 
@@ -367,15 +385,3 @@ def test_a_million_items_are_not_read(file):
     assert "1000000 pairs" in str(dataset.sets[0])
     assert data.stack([dataset.read(0)])["disparity"].shape == (1, 64, 64)
     assert dataset[999_999]["left_image"].shape == (3, 64, 64)
-
-
-@pytest.mark.expensive
-def test_weights_never_import_the_class(file, folder, tmp_path):
-    source = tmp_path / "gone.py"
-    shutil.copy(file, source)
-    train(f"{source}:Pairs", tmp_path / "run", "steps=1")
-    source.write_text(f"open({str(tmp_path / 'imported')!r}, 'w')")
-    images = folder / "0/left.png", folder / "0/right.png"
-    script("stereo/infer.py", *images, "--checkpoint", tmp_path / "run", "--out", tmp_path / "out")
-    train(folder, tmp_path / "next", f"init={tmp_path}/run", "steps=1")
-    assert (tmp_path / "out/left.pfm").exists() and not (tmp_path / "imported").exists()

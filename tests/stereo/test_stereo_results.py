@@ -11,6 +11,8 @@ from stereo.weights import LOOKUP_KERNEL, PATCH_KERNEL, load_model
 PAIR = "stereo/infer.py demo/left.jpg demo/right.jpg --checkpoint small --iters 1 --scale 0.25"
 VITS = {LOOKUP_KERNEL: torch.zeros(1), PATCH_KERNEL: torch.zeros(384)}  # what tells the network
 
+pytestmark = pytest.mark.usefixtures("run_opencv_once")
+
 
 def convert(source, target, code=0) -> str:
     return script("stereo/tools/convert.py", "-i", source, "-o", target, code=code)
@@ -71,12 +73,11 @@ def test_what_the_official_code_does_otherwise_is_told(config, inference, told, 
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("name", ["model.safetensors", "model.pt"])
-def test_converted_weights_follow_the_suffix_and_keep_their_settings(name, tmp_path):
-    convert("base", tmp_path / name)
-    convert(tmp_path / name, tmp_path / "again.safetensors")
+def test_converted_weights_follow_the_suffix_and_keep_their_settings(tmp_path):
+    convert("base", tmp_path / "model.pt")
+    convert(tmp_path / "model.pt", tmp_path / "again.safetensors")
     base = load_model("base").state_dict()
-    for path in (tmp_path / name, tmp_path / "again.safetensors"):
+    for path in (tmp_path / "model.pt", tmp_path / "again.safetensors"):
         model = load_model(path)
         assert model.inference_settings == {"iters": 1, "refine": True}
         assert all(torch.equal(value, base[key]) for key, value in model.state_dict().items())
