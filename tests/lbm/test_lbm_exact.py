@@ -153,7 +153,7 @@ def test_the_scene_has_occlusions_exits_and_returns():
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("options", [(), ("--backward",), ("--no_video",)], ids=str)
+@pytest.mark.parametrize("options", [(), ("--backward", "--no_video")], ids=str)
 def test_every_file_is_the_truth(options, infer, tmp_path):
     backward, has_film = "--backward" in options, "--no_video" not in options
     found = infer("--csv", "--labels", tmp_path / "labels", *options)

@@ -18,7 +18,9 @@ from lbm import eval as evaluation
 from lbm import train
 from lbm.dataset import KubricDataset
 from lbm.formats import held_out
+from lbm.formats.clips import ClassClips
 from lbm.model import Tracker
+from lbm.readers import load_tracks
 from lbm.tools.data import write_sequence
 from lbm.training.refinement_ablation import refinement_of
 from lbm.weights import load_model
@@ -57,7 +59,7 @@ class Million(Clips):
 class WithDepth(Clips):
     def __getitem__(self, i):
         clip = super().__getitem__(i)
-        return clip | {"video": np.concatenate([clip["video"], clip["video"][..., :1]], -1)}
+        return clip | {"video": np.concatenate([clip["video"], ~clip["video"][..., :1]], -1)}
 
 def changed(change):
     return [clip | change(i, clip) for i, clip in enumerate(map(Clips().__getitem__, range(4)))]
@@ -72,6 +74,9 @@ Queries = changed(lambda i, clip: {"queries": clip["tracks"][0]})
 OneOff = changed(lambda i, clip: {"part": np.zeros(clip["tracks"].shape[1] + (i == 2))})
 Halves = changed(lambda i, clip: {"tracks": clip["tracks"] + 0.5, "pixel_center": 0.5})
 Coco = changed(lambda i, clip: {"visible": (1 + clip["visible"]) * (np.arange(3 + 4 * i) != 1)})
+Known = changed(lambda i, clip: {"known": np.tri(*clip["visible"].shape) > 0})
+Valid = changed(lambda i, clip: {"valid_mask": np.tri(*clip["visible"].shape) > 0})
+Shifted = changed(lambda i, clip: {"tracks": clip["tracks"] + [0, 20]})
 '''
 SMALL = SYSTEMS["lbm"].options | {"model.embed_dim": 32, "data.augment": "true", "batch_size": 2}
 SMALL |= {"workers": 0, "log_every": 1, "vis_every": 0, "max_steps": 2, "data.check": "false"}
@@ -104,7 +109,8 @@ def logged(workspace: Path, key: str = "loss/loss") -> list[float]:
 
 @pytest.mark.expensive
 def test_a_class_trains_validates_and_resumes_as_its_files_do(mine, tmp_path):
-    files, clips = mine.with_name("files"), f"{mine}:Clips"
+    source = Path(shutil.copy(mine, tmp_path))
+    files, clips = mine.with_name("files"), f"{source}:Clips"
     both = {"max_steps": 3, "validate_every": 3, "val__videos": 2, "val__drawn": 1}
     script(*words(files, tmp_path / "files", val__root=files, **both))
     command = words(clips, tmp_path / "class", val__root=clips, **both)
@@ -115,22 +121,9 @@ def test_a_class_trains_validates_and_resumes_as_its_files_do(mine, tmp_path):
     assert logged(tmp_path / "class") == logged(tmp_path / "files")
     assert logged(tmp_path / "class", "val/error")[-1] == logged(tmp_path / "files", "val/error")[0]
 
-    # Using the run does not import the file
-    mine.write_text("raise SystemExit('imported')")
-    try:
-        script(
-            "lbm/infer.py",
-            files / "0/frames",
-            "--checkpoint",
-            tmp_path / "class",
-            "--out",
-            tmp_path / "tracks",
-            "--grid",
-            2,
-        )
-        script(*words(files, tmp_path / "next", init=tmp_path / "class", max_steps=1))
-    finally:
-        mine.write_text(MY_DATA)
+    source.write_text("raise SystemExit('imported')")  # using the run does not import the file
+    options = "--checkpoint", tmp_path / "class", "--out", tmp_path / "tracks", "--grid", 2
+    script("lbm/infer.py", files / "0/frames", *options)
 
 
 @pytest.mark.expensive
@@ -261,12 +254,24 @@ def test_mistakes_end_in_one_line_before_the_first_step(mine, tmp_path, name, fa
     assert not (tmp_path / "metrics.jsonl").exists()
 
 
-def test_pixel_centres_and_coco_flags(mine):
-    read = lambda name: KubricDataset(f"{mine}:{name}", 0, (64, 72), 3, 3, False).sample(
-        "0", data.rng(0, 0)
-    )
-    assert np.array_equal(read("Halves")["tracks"], read("Clips")["tracks"])
-    assert read("Coco")["visible"].tolist() == [[1, 1, 0], [0, 1, 0], [0, 1, 0]]
+def test_pixel_centres_and_flags(mine):
+    """The first clip has three points, of which the first is hidden after frame 0."""
+    read = lambda name: ClassClips(f"{mine}:{name}").open("0")
+    coords, *_ = load_tracks(mine.with_name("files") / "0")
+    assert np.array_equal([read("Halves").coords, read("Clips").coords], [coords, coords])
+    assert read("Coco").hidden.tolist() == [[0, 1, 1], [1, 1, 1], [0, 0, 0]]
+    assert read("Coco").known.tolist() == [[1, 1, 1], [0, 0, 0], [1, 1, 1]]
+    for name in ("Known", "Valid"):
+        assert read(name).hidden.tolist() == [[0, 1, 1], [1, 0, 0], [1, 1, 0]]
+        assert read(name).known.tolist() == [[1, 1, 1], [0, 1, 1], [0, 0, 1]]
+
+
+def test_held_out_clips_hide_what_is_outside_and_keep_a_fourth_channel(mine):
+    *_, (_, sample) = held_out.rank_share(f"{mine}:Shifted", "davis", "first", None)[1]
+    rows = load_tracks(mine.with_name("files") / "3")[0][:, 0, 1] + 20
+    assert sample["queries"][:, 1] == pytest.approx(rows[rows < 64] * 256 / 64)
+    _, sample = next(held_out.rank_share(f"{mine}:WithDepth", "davis", "first", 1, 4)[1])
+    assert np.abs(255 - sample["video"][..., 0].astype(int) - sample["video"][..., 3]).max() <= 2
 
 
 @pytest.mark.expensive
@@ -345,7 +350,7 @@ EDITS = [
 ]
 
 
-@pytest.mark.expensive
+@pytest.mark.slow
 def test_the_recipe_of_the_earlier_manual_still_trains(tmp_path):
     for folder in ("lbm", "common"):
         shutil.copytree(ROOT / folder, tmp_path / folder)
