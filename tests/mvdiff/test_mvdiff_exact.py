@@ -36,6 +36,7 @@ BOXES = np.array(BODY + LEGS)
 PAINTS = {"blue": (0.1, 0.25, 0.8), "red": (0.8, 0.2, 0.1)}
 FILES = {"normal": "normals", "color": "rgb"}
 GAIN = 100  # of the latents: the noise that the sampler leaves in them does not show
+LOAD_ONCE = cache(load_model)
 
 
 def axes_of(view: str) -> np.ndarray:
@@ -118,6 +119,7 @@ def network(monkeypatch, diffusion):
     monkeypatch.setattr(AutoencoderKL, "encode", encode)
     monkeypatch.setattr(AutoencoderKL, "decode", decode)
     monkeypatch.setattr(UNet, "forward", denoise)
+    monkeypatch.setattr("mvdiff.inference.network.load_model", LOAD_ONCE)
     return state
 
 

@@ -84,7 +84,7 @@ def rendered(tmp_path_factory):
 # ------------------------------------------------------------------------------ the shape
 
 
-@pytest.mark.expensive
+@pytest.mark.slow  # CI fits a stool, in test_mvdiff_exact.py
 def test_the_fit_finds_a_shape_that_the_hull_misses(tmp_path, monkeypatch):
     """Also with shifted views, and in a third of the steps."""
     monkeypatch.setattr(_fit, "COARSE_STEPS", 150)

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from repetitions import long_only
 from runs import ROOT, difference, script
 from safetensors.torch import load, load_file, save_file
 from systems import SYSTEMS, tiny_data
@@ -39,12 +40,13 @@ def factor_of(run: Path, part: str) -> float:
 @pytest.fixture
 def train(tmp_path, tmp_path_factory):
     data = tiny_data(tmp_path_factory, "mvdiff")
-    words = SYSTEMS["mvdiff"].words(data, tmp_path / "run", {"max_steps": 1, "workers": 0})
+    options = {"max_steps": 1, "workers": 0, "ema": "false"}
+    words = SYSTEMS["mvdiff"].words(data, tmp_path / "run", options)
     return lambda *more, code=0: script(*words, *more, code=code)
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("part", FILES)
+@pytest.mark.parametrize("part", ["vae", *long_only("image_encoder")])
 def test_the_named_file_is_used_and_a_resume_keeps_it(part, train, tmp_path):
     run = tmp_path / "run"
     write_part(tmp_path / "models" / part, part, 0.9)
@@ -61,6 +63,10 @@ def test_the_named_file_is_used_and_a_resume_keeps_it(part, train, tmp_path):
     assert "cannot switch" in train(f"parts.{part}={other}", "max_steps=2", code=2)
     train("max_steps=2")
     assert factor_of(run, part) == 1.1
+
+    script("mvdiff/tools/convert.py", "-i", run, "-o", tmp_path / "shared")
+    assert contents(tmp_path / "shared" / part).keys() == {"config.json", FILES[part]}
+    assert factor_of(tmp_path / "shared", part) == 1.1
 
 
 @pytest.mark.parametrize("named, factor", [(FILES["vae"], 0.9), ("model.fp16.safetensors", 1.1)])
@@ -123,15 +129,6 @@ def test_a_replaced_standard_file_survives_resumes(train, tmp_path):
     assert any(not difference(mine, tensors) for tensors in kept)
     train("max_steps=3")
     assert contents(folder) == files
-
-
-@pytest.mark.expensive
-def test_a_named_variant_is_exported_under_the_standard_name(train, tmp_path):
-    named = write_part(tmp_path / "mine", "vae", 1.1, "diffusion_pytorch_model.fp16.safetensors")
-    train(f"parts.vae={named}")
-    script("mvdiff/tools/convert.py", "-i", tmp_path / "run", "-o", tmp_path / "shared")
-    assert contents(tmp_path / "shared/vae").keys() == {"config.json", FILES["vae"]}
-    assert factor_of(tmp_path / "shared", "vae") == 1.1
 
 
 @pytest.mark.slow
@@ -214,22 +211,9 @@ def test_a_unet_with_another_autoencoder_is_refused(train):
     assert "the autoencoder 24: leave out parts.vae, or train a new UNet with --from_scr" in output
 
 
-@pytest.mark.parametrize("ending, factor", [("", 0.9), ("@v1", 0.9), ("/other.safetensors", 1.1)])
-def test_a_repository_may_have_the_files_at_its_top(ending, factor, tmp_path, monkeypatch):
+@pytest.mark.parametrize("ending, factor", [("", 0.9), ("@v1", 0.9), ("/ema.safetensors", 1.1)])
+def test_a_repository_may_have_the_files_at_its_top(ending, factor, repository):
     """On a mirror, whose 404 lacks the header by which the client knows a missing file."""
-    import huggingface_hub
-
-    write_part(tmp_path, "vae", 0.9)
-    write_part(tmp_path, "vae", 1.1, "other.safetensors")
-
-    def download(repo, file, revision, local_files_only):
-        if local_files_only or not (tmp_path / file).exists():
-            cause = OSError()
-            cause.response = SimpleNamespace(status_code=404)
-            raise huggingface_hub.errors.LocalEntryNotFoundError(file) from cause
-        return str(tmp_path / file)
-
-    monkeypatch.setattr(huggingface_hub, "hf_hub_download", download)
     assert factor_of(f"owner/vae{ending}", "vae") == factor
 
 

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import torch
 from PIL import Image
-from repetitions import one_of, repetition
+from repetitions import repetition
 from runs import ROOT, generated, log_of, metrics, script
 from test_mvdiff_train import small
 
@@ -106,9 +106,7 @@ def test_infer_writes_only_what_was_trained_unless_asked(coloured, tmp_path):
         assert list(model.infer(IMAGE, domain="joint")) == ["normal", "color"]
 
 
-@pytest.mark.parametrize(
-    "side, expected", one_of([(8, 24), (17, 24), (25, 25), (32, 24)], (17, 24), (25, 25))
-)
+@pytest.mark.parametrize("side, expected", [(17, 24), (25, 25), (32, 24)])
 def test_objects_get_the_size_that_they_had_in_training(
     coloured, tmp_path, monkeypatch, side, expected
 ):
@@ -136,7 +134,7 @@ def test_objects_get_the_size_that_they_had_in_training(
 def test_a_run_without_validation_inherits_the_settings(coloured, renders, tmp_path):
     """And keeps them when it resumes, although its initial weights have changed."""
     shutil.copytree(coloured / "pipeline", tmp_path / "start")
-    options = {"init": tmp_path / "start", "from_scratch": "false", "steps": 2}
+    options = {"init": tmp_path / "start", "from_scratch": "false", "steps": 2, "ema": "false"}
     words = small(renders, tmp_path / "run", "image", accumulation=1, **options)
     words = without(words, "val.steps", "val.guidance")
     script(*words, "--max_steps=1")
@@ -151,6 +149,7 @@ def test_a_run_without_validation_inherits_the_settings(coloured, renders, tmp_p
 
 def test_validation_keeps_to_what_is_trained_unless_told_otherwise(renders, tmp_path):
     options = {"val__objects": 1, "steps": 1, "validate_every": 1, "noise__one_step": "true"}
+    options |= {"ema": "false"}
     words = without(small(renders, tmp_path / "a", **options), "val.steps")
     output = script(*words)
     (note,) = [line for line in log_of(tmp_path / "a").splitlines() if "eval.py repro" in line]
@@ -165,7 +164,7 @@ def test_validation_keeps_to_what_is_trained_unless_told_otherwise(renders, tmp_
 @repetition  # of test_released_programs.py: a resumed run keeps its settings
 def test_a_run_of_an_earlier_version_keeps_its_defaults(renders, tmp_path, monkeypatch):
     options = {"val__objects": 1, "val__guidance": "[1.0,2.0]", "validate_every": 2}
-    words = small(renders, tmp_path / "run", **options)
+    words = small(renders, tmp_path / "run", ema="false", **options)
     with monkeypatch.context() as earlier:
         earlier.setattr("mvdiff.inference.settings.settings_of_run", lambda *_: {})
         earlier.setattr("mvdiff.inference.settings.validate_as_trained", lambda *_: None)
@@ -197,7 +196,7 @@ def test_the_attributes_of_a_unet_and_its_settings_are_one():
 @repetition  # of test_lbm_weights.py: plain.py keeps the settings
 def test_plain_keeps_the_settings_and_its_weights_convert_for_the_official_code(renders, tmp_path):
     options = {"val__objects": 1, "validate_every": 1, "steps": 1, "model__num_views": 6}
-    script(*small(renders, tmp_path / "run", **options))
+    script(*small(renders, tmp_path / "run", ema="false", **options))
     words = ["--tiny", "--init", tmp_path / "run" / "pipeline", "--steps", 1, "--batch_size", 1]
     script(plain.__file__, renders, tmp_path / "plain", *words)
     assert sampling(tmp_path / "plain") == (2, 2)

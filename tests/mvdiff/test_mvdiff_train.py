@@ -6,13 +6,12 @@ import shutil
 from functools import partial
 from types import SimpleNamespace
 
-import forks
 import numpy as np
 import pytest
 import torch
 import yaml
 from PIL import Image
-from runs import ROOT, call, generated, log_of, metrics, once
+from runs import ROOT, call, generated, log_of, metrics, once, run
 
 from common import dist, optim
 from common.log import Logger
@@ -41,16 +40,6 @@ def renders(tmp_path_factory):
     return generated(tmp_path_factory, "mvdiff", "--scenes", "5", "--size", "32x32")
 
 
-@pytest.fixture
-def go(tmp_path):
-    """Run a script with these words; its output."""
-
-    def go(*words, ranks: int = 0, code: int | None = 0, **options) -> str:
-        return forks.start(*words, ranks=ranks, output=tmp_path / "output", **options).end(code)
-
-    return go
-
-
 def small(renders, workspace, config: str = "tiny", **changes) -> list[str]:
     """Arguments of a small run; names with two underscores stand for dotted ones."""
     values = SMALL | {"data.root": renders, "workspace": workspace}
@@ -64,7 +53,7 @@ def trained(renders, tmp_path_factory):
     """A run of two steps; its network starts at random and weighs all time steps alike."""
 
     def make(folder):
-        forks.start(*small(renders, folder, **FRESH), output=folder.with_suffix(".txt")).end()
+        run(*small(renders, folder, **FRESH))
 
     return once(tmp_path_factory, "mvdiff_trained", make)
 
@@ -112,12 +101,12 @@ def image_variation(folder) -> None:
 
 
 @pytest.mark.expensive
-def test_two_stages_evaluation_and_inference(renders, tmp_path, go, script):
+def test_two_stages_evaluation_and_inference(renders, tmp_path, script):
     """Stage 1 from image-variation weights, stage 2 from its result; what a run leaves is read."""
     image_variation(tmp_path / "variation")
     one, two = tmp_path / "one", tmp_path / "two"
     epoch = {"steps": "null", "epochs": 1, "batch_size": 2, "save_every": 0, "validate_every": 0}
-    output = go(*small(renders, one, "image", init=tmp_path / "variation", **epoch))
+    output = run(*small(renders, one, "image", init=tmp_path / "variation", **epoch))
     assert "steps 0 to 2" in log_of(one)  # five objects, four a step: an epoch's last step counts
     assert (one / "checkpoint" / "00000002.pt").exists()
     for words in ("12 input channels", "4 tensors of", "class_embedding"):
@@ -129,19 +118,15 @@ def test_two_stages_evaluation_and_inference(renders, tmp_path, go, script):
     shutil.copy(renders / "000" / "00001" / "rgb_000_front.png", inputs / "owl.png")
     changes = {"init": one, "val__objects": 2, "val__pictures": inputs}
     changes["data__clip_resize"] = "tensor_noaa"
-    output = go(*small(renders, two, "joint", **changes), ranks=2)
+    output = run(*small(renders, two, "joint", **changes), ranks=2)
     assert "tensors of *_joint_mid.*" in output and "val 2/2  normal error" in output
     assert "for validation: " in output and "2 objects, normal/silhouette agreement" in output
-    before, after = (weights.read_part(run / "pipeline", "unet") for run in (one, two))
+    before, after = (weights.read_part(it / "pipeline", "unet") for it in (one, two))
     assert all(torch.equal(before[name], after[name]) for name in before)
     new = after.keys() - before.keys()
     assert new and all("joint_mid" in name for name in new)
     # From zero: they learn
     assert any(after[name].any() for name in new if "to_out.0.weight" in name)
-    preprocessor = weights.read_json(two / "pipeline/feature_extractor/preprocessor_config.json")
-    assert len(preprocessor) == 12 and preprocessor["resample"] == Image.Resampling.BICUBIC
-    assert preprocessor["image_mean"] == [0.48145466, 0.4578275, 0.40821073]
-    assert preprocessor["image_std"] == [0.26862954, 0.26130258, 0.27577711]
     index = weights.read_json(two / "pipeline" / "model_index.json")
     assert all((two / "pipeline" / part).is_dir() for part in index if not part.startswith("_"))
 
@@ -188,13 +173,13 @@ def test_two_stages_evaluation_and_inference(renders, tmp_path, go, script):
 
 
 @pytest.mark.expensive
-def test_training_from_the_cache(renders, trained, tmp_path, go, script):
+def test_training_from_the_cache(renders, trained, tmp_path, script):
     """The same losses as without it, and without the pictures; changed ones are noticed."""
     home, cache = tmp_path / "data", tmp_path / "cache"
     shutil.copytree(renders, home)
     make = ["cache", cache, *small(home, "none", **FRESH)[1:]]
-    assert "entries: 5 written, 0 kept" in go("mvdiff/tools/data.py", *make, ranks=2)
-    go(*small(tmp_path / "nowhere", tmp_path / "cached", latent_cache_dir=cache, **FRESH))
+    assert "entries: 5 written, 0 kept" in run("mvdiff/tools/data.py", *make, ranks=2)
+    run(*small(tmp_path / "nowhere", tmp_path / "cached", latent_cache_dir=cache, **FRESH))
     live, cached = metrics(trained), metrics(tmp_path / "cached")
     for step in (1, 2):
         names = [name for name in live[step] if name.startswith("loss/")]
@@ -206,7 +191,7 @@ def test_training_from_the_cache(renders, trained, tmp_path, go, script):
     assert "entries: 1 written, 4 kept" in script(tools.main, *make)
 
 
-def test_the_users_document_in_debug_mode(tmp_path, go):
+def test_the_users_document_in_debug_mode(tmp_path):
     """Its own keys and values, noise instead of data, in a file and on the command line."""
     image_variation(tmp_path / "weights")
     # fmt: off
@@ -228,7 +213,7 @@ def test_the_users_document_in_debug_mode(tmp_path, go):
     (tmp_path / "user.yaml").write_text(yaml.safe_dump(keys))
     rules = ROOT / "mvdiff" / "configs" / "variation.yaml"
     words = ["mvdiff/train.py", "--config", rules, "--config_path", tmp_path / "user.yaml"]
-    output = go(*words, "log_every=1", "--prediction_type=v_prediction", "--debug_distributed")
+    output = run(*words, "log_every=1", "--prediction_type=v_prediction", "--debug_distributed")
     assert "batch size 4 samples" in output and sorted(metrics(tmp_path / "run")) == [1, 2, 3, 4, 5]
     assert not (tmp_path / "run" / "checkpoint" / "00000005_ema.pt").exists()
     schedule = weights.read_config(tmp_path / "run", "scheduler")

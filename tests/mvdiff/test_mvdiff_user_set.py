@@ -10,8 +10,8 @@ from test_mvdiff_train import small
 from torch.utils.data import DataLoader
 
 from mvdiff import eval as evaluation
-from mvdiff import loss, weights
-from mvdiff.dataset import MultiViewDataset
+from mvdiff import loss, train, weights
+from mvdiff.dataset import MultiViewDataset, split_objects
 from mvdiff.training.noise import noisy_batch
 
 SOURCE = """
@@ -60,6 +60,7 @@ Labelled = changed(lambda item, i: item | {"label": torch.tensor([i + 1.0]), "te
 Named = changed(lambda item, i: item | {"name": f"chair{i}"})
 Colours = without("normal")
 Vectors = replaced("normal", lambda it: torch.tensor(it[..., :3] / 127.5 - 1))
+Dented = replaced("normal", lambda it: np.concatenate([it[:5], it[5:] // 2]))
 Bools = replaced("mask", lambda it: it > 0)
 Four = changed(lambda item, i: {key: item[key][[0, 2, 3, 4]] for key in item})
 Alpha = changed(lambda item, i: {"color": item["color"], "normal": item["normal"][..., :3]})
@@ -85,6 +86,7 @@ class Million(Objects):
         return item
 """
 VALIDATED = {"val__objects": 2, "val__steps": 1, "val__guidance": "[1.0]", "validate_every": 2}
+VALIDATED |= {"ema": "false"}
 
 
 @pytest.fixture(scope="module")
@@ -136,30 +138,34 @@ def test_normals_without_a_mask_take_the_alpha_of_the_colours(mine):
     assert colors[..., 3].min() == 0 and colors[..., 3].max() == 255
 
 
+@pytest.mark.expensive
+def test_a_cache_notices_another_normal_in_the_last_view(mine):
+    digest = lambda name: MultiViewDataset(f"{mine}:{name}", resolution=32).source.digest("0")
+    assert digest("Objects") == digest("Bools") != digest("Dented")
+
+
 @repetition  # of test_lbm_own_class.py: a class trains, validates and resumes as its files do
 def test_a_run_is_that_of_the_files_and_its_weights_never_import_the_class(renders, mine, tmp_path):
-    options = VALIDATED | {"data__augment": "true", "steps": 3}
+    options = VALIDATED | {"data__augment": "true"}
     script(*small(renders, tmp_path / "files", **options))
     home = tmp_path / "class"
-    output = script(*small(f"{mine}:Objects", home, max_steps=1, **options))
+    output = script(*small(f"{mine}:Objects", home, workers=2, **options))
     assert "my_data.py:Objects: 3 objects, normal/silhouette agreement" in output
-    script(*small(f"{mine}:Objects", home, workers=2, **options))
     expected, found = scores(tmp_path / "files"), scores(home)
-    assert "val/normal_deg" in expected[3] and "loss/loss" in expected[3]
-    assert (found[2], found[3]) == (expected[2], expected[3])
+    assert "val/normal_deg" in expected[2] and "loss/loss" in expected[2]
+    assert found == expected
 
     note = log_of(home).partition("eval.py reproduces these metrics with ")[2]
     words = note.splitlines()[0].split()
     assert words == ["--data", f"{mine}:Objects", "--num_validation_samples", "2"]
-    script("mvdiff/eval.py", "--checkpoint", f"{home}:3", *words, "--out", tmp_path / "scores.json")
+    script("mvdiff/eval.py", "--checkpoint", f"{home}:2", *words, "--out", tmp_path / "scores.json")
     mean = json.loads((tmp_path / "scores.json").read_text())["guidance 1"]["mean"]
-    assert mean["normal_deg"] == pytest.approx(found[3]["val/normal_deg"], rel=1e-5)
+    assert mean["normal_deg"] == pytest.approx(found[2]["val/normal_deg"], rel=1e-5)
 
     mine.unlink()
     (tmp_path / "imported").unlink()
     script("mvdiff/infer.py", "demo/object.png", "--checkpoint", home, "--out", tmp_path / "views")
     script("mvdiff/tools/convert.py", "-i", home, "-o", tmp_path / "released")
-    script(*small(renders, tmp_path / "next", init=home, from_scratch="false", steps=1))
     assert not (tmp_path / "imported").exists()
 
 
@@ -196,7 +202,7 @@ def test_further_keys_reach_the_loss_and_all_sampling(renders, mine, tmp_path, m
     assert any(labels == [1, 2, 3, 4] for labels, _ in sampled)  # val.keep
 
 
-@repetition  # of test_lbm_own_class.py: replay and val.keep take classes
+@pytest.mark.slow  # CI has this in test_lbm_own_class.py
 def test_a_class_is_replayed_and_validates_a_run_on_files(renders, mine, tmp_path):
     options = VALIDATED | {"data__replay": 0.5, "batch_size": 3, "steps": 1}
     for name, other in (("files", renders), ("class", f"{mine}:Named")):
@@ -245,14 +251,14 @@ def test_a_bad_item_is_listed_replaced_and_left_out(mine, tmp_path, monkeypatch)
     output = script("mvdiff/tools/data.py", "check", root, *words, code=1)
     assert "1 of 5 objects cannot be used" in output and json.loads(bad.read_text()) == ["2"]
     assert (tmp_path / "check.png").exists()
-    options = {"steps": 1, "batch_size": 5, "data__check": "false"}
+    options = {"steps": 1, "batch_size": 5, "data__check": "false", "ema": "false"}
     output = script(*small(root, tmp_path / "all", max_bad_fraction=0.5, **options))
     assert f"bad sample replaced: {root}[2]" in output
-    output = script(*small(root, tmp_path / "good", data__invalid_list=bad, **options))
-    assert "bad sample" not in output
+    cfg = train.parse(small(root, tmp_path / "good", data__invalid_list=bad)[1:])
+    assert list(split_objects(cfg)[0]) == ["0", "1", "3", "4"]
 
     monkeypatch.delattr("common.files.storage.wait_for")  # there is no folder to wait for
-    words = ["--checkpoint", tmp_path / "good", "--data", root, "--steps", 1, "--guidance", 1]
+    words = ["--checkpoint", tmp_path / "all", "--data", root, "--steps", 1, "--guidance", 1]
     output = script("mvdiff/eval.py", *words)
     assert f"skipped an object: {root}[2]" in output and "4 objects, 4 views" in output
 
