@@ -20,6 +20,9 @@ from bench.estimate import narrow_kernels, seconds_by_line
 from bench.imagined_gpu import GPUS, Probe, imagined, imagined_ranks, to_gpu
 from common.optim import make_ema
 from mvdiff.nets.vae import AutoencoderKL
+from stereo.inference.network import memory_of
+from stereo.model import FoundationStereo, match
+from stereo.weights import load_model, round_weights
 
 PHOTO = (4000, 6000)
 empty = partial(torch.empty, device="cuda", dtype=torch.bfloat16)
@@ -123,6 +126,39 @@ def memory() -> dict:
     return {"step": steps, "decoding": count_decoding()} | scoring
 
 
+def count_pair(size: tuple[int, int], dtype: torch.dtype, **options) -> dict:
+    """Bytes beside the weights, and the share of 3-D convolution work that is channels-last."""
+    model = to_gpu(round_weights(FoundationStereo(**options), dtype)).eval()
+    with Probe(launches=True) as probe:
+        probe.hold([*model.parameters(), *model.buffers()])
+        weights = probe.now
+        image = empty(3, *size, dtype=torch.uint8)
+        match(model, image, image, iters=1, dtype=None if dtype == torch.float32 else dtype)
+    calls = [call for call, _ in probe.calls if call.cudnn and len(call.inputs[0].shape) == 5]
+    last = [call for call in calls if call.cudnn != torch.contiguous_format]
+    share = sum(call.flops for call in last) / sum(call.flops for call in calls)
+    return {"bytes": probe.peak - weights, "estimate": memory_of(model, size), "share": share}
+
+
+def stereo_inference() -> list[dict]:
+    with imagined():
+        large = count_pair((1536, 2048), torch.bfloat16, vit_size="vits", max_disp=416)
+        options = {"vit_size": None, "max_disp": 32, "cnn_depths": (1, 1, 1, 1)}
+        return [large, count_pair((480, 640), torch.float32, **options)]
+
+
+def stereo_step() -> float:
+    with imagined():
+        model = to_gpu(FoundationStereo(vit_size="vits", checkpointing=True)).train()
+        with Probe() as probe:
+            probe.hold([*model.parameters(), *model.buffers()])
+            weights = probe.now
+            with torch.autocast("cuda", torch.bfloat16):
+                out = model(*empty(2, 4, 3, 320, 736, dtype=torch.float32), iters=2)
+            sum(x.abs().mean() for x in (out["init"], *out["preds"])).backward()
+    return (probe.peak - weights) / 2**30
+
+
 # ------------------------------------------------------------------------------ 24 megapixels
 
 
@@ -138,8 +174,6 @@ def lbm() -> dict:
 def stereo() -> dict:
     """At the largest scale that the largest card allows."""
     from stereo.eval import fitting_scale
-    from stereo.model import FoundationStereo
-    from stereo.weights import load_model
 
     found = {}
     base = load_model("base")

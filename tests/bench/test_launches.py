@@ -24,8 +24,9 @@ def program(*names: str) -> dict:
 
 
 def in_one_process(tmp_path_factory) -> dict:
-    """The results for this file and for test_run_memory.py: the start takes longer than they do."""
-    make = lambda file: file.write_text(json.dumps(program("operators", "memory")))
+    """The results for this file and for the tests of memory, which share the slow start."""
+    names = "operators", "memory", "stereo_inference"
+    make = lambda file: file.write_text(json.dumps(program(*names)))
     return json.loads(once(tmp_path_factory, "imagined_programs", make).read_text())
 
 
