@@ -23,4 +23,4 @@ def test_scoring_other_weights_keeps_no_copy_on_the_gpu(parallel, scored, counte
 
 
 def test_mvdiff_decodes_a_validation_batch_in_little_memory(counted):
-    assert 1 < counted["decoding"] < 2
+    assert 0.5 < counted["decoding"] < 1
