@@ -23,6 +23,8 @@ GUESSED = {
     "x (%)": "# frame, x (%), y (%)\n0,60.5,40\n2,30,70\n",
     "first 3 of 4 columns": "0,60.5,40,1\n2,30,70,1\n",
     "(unnamed), frame, x, y": "frame,x,y\n9,0,60.5,40\n5,2,30,70\n",
+    "(unnamed), frame, x": "frame,x,y\n0,0,60.5,40\n2,2,30,70\n",
+    "are read as frame": "x y frame comment\n(px) (px) (n) (text)\n0 60.5 40\n2 30 70\n",
     "point, frame, x, y, (unnamed)": "point,frame,x,y\n7,0,60.5,40,1,1\n8,2,30,70,1,1\n",
     "first columns": "nose_x,nose_y,frame,comment\n0,60.5,40,\n2,30,70,\n",
     "read as frame, x, y": "frame number x y score\n0 60.5 40 0.9\n2 30 70 0.8\n",

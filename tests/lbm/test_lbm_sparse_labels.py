@@ -57,6 +57,17 @@ def test_interpolated_positions_between_key_frames_are_no_evidence(tmp_path):
 
 
 @pytest.mark.expensive
+@pytest.mark.parametrize("step", [3, 5])
+def test_key_frames_are_not_taken_for_another_frame_rate(step):
+    dense = np.float32([(x, y) for x in range(66, 120, 6) for y in range(8, 58, 6)])
+    times = np.arange(48)
+    video = np.stack([WALL[:, t : t + 128] for t in times])
+    tracks = dense - np.float32([1, 0]) * times[:, None, None]
+    known = np.broadcast_to((times % step == 0)[:, None], tracks.shape[:2])
+    assert not agreement.check(video, agreement.without_unknown(tracks, known), known).fault
+
+
+@pytest.mark.expensive
 def test_swapped_flags_are_found_beside_unknown_labels(tmp_path):
     hidden = SHOWN & (np.arange(len(GRID)) % 3 == 0)
     anywhere = np.random.default_rng(0).uniform(8, 56, TRACKS.shape)

@@ -3,6 +3,7 @@
 import base64
 import io
 import json
+import re
 from unittest import mock
 
 import cv2
@@ -15,7 +16,7 @@ from runs import call
 
 from synth import meshes, mvdiff, raster
 from synth.__main__ import main
-from synth.polygons import face_normals, unit
+from synth.polygons import complete_normals, face_normals, unit
 from synth.scene import Camera, look_at
 
 SQUARE = np.float32([(-1, -1, 0), (1, -1, 0), (1, 1, 0), (-1, 1, 0)])
@@ -198,7 +199,7 @@ def test_compressed_colours_of_16_bits_keep_their_level(tmp_path):
     assert np.ptp(mesh.corners) == 2 and mesh.colours == pytest.approx(0.2 ** (1 / 2.2))
 
 
-@pytest.mark.parametrize("kind", ["palette", "moved", "metal"])
+@pytest.mark.parametrize("kind", ["palette", "moved", "metal", "emissive"])
 def test_specular_glossiness_keeps_its_colours(tmp_path, kind):
     (PICTURE.quantize(4) if kind == "palette" else PICTURE.convert("RGBA")).save(tmp_path / "a.png")
     place = textured({"offset": [0.5 * (kind == "moved"), 0]})["pbrMetallicRoughness"]
@@ -206,6 +207,9 @@ def test_specular_glossiness_keeps_its_colours(tmp_path, kind):
     if kind == "metal":
         glossy = {"diffuseFactor": [0.0, 0, 0, 1], "specularGlossinessTexture": {"index": 0}}
     material = {"extensions": {"KHR_materials_pbrSpecularGlossiness": glossy}}
+    if kind == "emissive":  # with a black fallback for programs that lack the extension
+        material["pbrMetallicRoughness"] = {"baseColorFactor": [0, 0, 0, 1]}
+        material["emissiveFactor"] = [1, 1, 1]
     file = write_gltf(tmp_path / "a.gltf", MAPPED, material=material, images=[{"uri": "a.png"}])
     expected = [GREEN, RED, WHITE, BLUE] if kind == "moved" else [RED, GREEN, BLUE, WHITE]
     assert quarters(meshes.read_mesh(file)) == expected
@@ -238,7 +242,7 @@ def test_parts_share_one_texture_and_one_smaller_copy(tmp_path, kind):
     scenes = [{"nodes": [0, 1]}]
     write_gltf(tmp_path / "a.gltf", MAPPED, material=textured(), nodes=nodes, scenes=scenes)
     PICTURE.save(tmp_path / "a.png")
-    (tmp_path / "a.mtl").write_text("newmtl a\nmap_Kd a.png\nnewmtl b\nKd 1 0 0\nmap_Kd a.png")
+    (tmp_path / "a.mtl").write_text("newmtl a\nmap_Kd\ta.png\nnewmtl b\nKd 1 0 0\nmap_Kd a.png")
     faces = "usemtl a\nf 1/1 2/2 3/3\nusemtl b\nf 1/1 3/3 4/4"
     (tmp_path / "a.obj").write_text(f"{OBJ}vt 0 0\nvt 1 0\nvt 1 1\nvt 0 1\n{faces}")
     mesh = meshes.read_mesh(tmp_path / f"a.{kind}")
@@ -280,9 +284,28 @@ def test_every_face_is_read_with_its_colour(tmp_path, form, last, capsys):
 def test_edges_stray_lines_and_another_name_for_the_corners_do_no_harm(tmp_path, corners):
     edge = "element edge 1\nproperty int vertex1\nproperty int vertex2\n"
     content = polygons("ascii", [(corners, ())], edge) + b"0 1\n"
-    content = content.replace(b"1.0\nelement", b"1.0\nCreated by a scanner\nelement")
+    content = content.replace(b"1.0\nelement", b"1.0\nWas in format binary\nelement")
+    content = re.sub(rb"(?m)^(\S+ \S+ 0\.0)$", rb"\1 7", content)
+    content = content.replace(b"float z\n", b"float z\nproperty float light_(PCV)\n")
     (tmp_path / "a.ply").write_bytes(content.replace(b"vertex_indices", b"vertex_index"))
     assert len(meshes.read_mesh(tmp_path / "a.ply").corners) == len(corners) - 2
+
+
+def test_vertex_colours_stay_if_the_texture_is_missing(tmp_path):
+    names = ["x", "y", "z", "s", "t", "red", "green", "blue"]
+    header = "ply\nformat ascii 1.0\ncomment TextureFile lost.png\nelement vertex 3\n"
+    header += "".join(f"property float {name}\n" for name in names)
+    header += "element face 1\nproperty list uchar int vertex_indices\nend_header\n"
+    rows = "".join(f"{x} {y} {z} 0 0 0 13107 65535\n" for x, y, z in SQUARE[:3])
+    (tmp_path / "a.ply").write_text(f"{header}{rows}3 0 1 2\n")
+    assert np.allclose(meshes.read_mesh(tmp_path / "a.ply").colours, [0, 0.2, 1])
+
+
+def test_normals_do_not_depend_on_the_size_of_a_chunk(monkeypatch):
+    corners = trimesh.creation.cone(1, 0.2, sections=40).triangles
+    whole = complete_normals(corners, 0 * corners)
+    monkeypatch.setattr("synth.polygons._PAIRS", 100)
+    assert np.array_equal(complete_normals(corners, 0 * corners), whole)
 
 
 OBJ = "mtllib a.mtl\n" + "".join(f"v {x} {y} {z}\n" for x, y, z in SQUARE)
@@ -295,6 +318,7 @@ LEFT_OUT = {
     "the sparse values": ("a.gltf", b'"VEC3"', b'"VEC3", "sparse": {}'),
     "the material wood is in none": ("a.obj", b"None", b"wood"),
     "the face colours": ("a.off", b"4 0 1 2 3", b"4 0 1 2 3 7"),
+    "of 2 faces": ("a.off", b"4 1 0", b"4 2 0"),
     "the texture a.png": ("a.ply", b"end_header", b"comment TextureFile a.png\nend_header"),
 }
 
