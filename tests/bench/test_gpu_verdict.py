@@ -11,6 +11,7 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
+from repetitions import all_but
 import torch
 from huggingface_hub import constants
 from runs import ROOT, call, generated, run, start
@@ -377,7 +378,7 @@ class Built(BaseException):
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("system", gpu.TRAIN)
+@pytest.mark.parametrize("system", all_but(gpu.TRAIN, long=("stereo", "pi3")))
 def test_the_published_networks_are_built_without_a_download(
     system, command, tmp_path, monkeypatch
 ):

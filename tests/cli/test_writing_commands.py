@@ -415,7 +415,7 @@ def assert_nothing_lost(before: dict[str, bytes], folder: Path, output: str) -> 
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("command", in_ci(AGAIN, "--panorama"), ids=label)
+@pytest.mark.parametrize("command", in_ci(AGAIN, "--panorama|--dump_g|mp4 --labels"), ids=label)
 def test_a_rerun_that_fails_leaves_the_earlier_files(command, start, home, tmp_path, audited):
     out = tmp_path / "out"
     paths = {name: shutil.copytree(home / name, tmp_path / name) for name in ("in", "data")}

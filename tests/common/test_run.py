@@ -11,7 +11,7 @@ import pytest
 import runs
 import torch
 import trivial
-from repetitions import one_of
+from repetitions import LARGEST, one_of
 from systems import NAMES, SYSTEMS, tiny_data
 from test_run_sequences import files_in, home, weight_in  # noqa: F401
 
@@ -422,7 +422,7 @@ def test_mvdiff_keeps_the_pipelines_of_the_user_and_of_an_earlier_run(name, word
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("name", one_of(NAMES, "pi3"))
+@pytest.mark.parametrize("name", one_of(NAMES, "pi3", long=LARGEST))
 def test_every_trainer_confirms_its_stored_scores(name, words, tmp_path):
     """The held-out files are recorded, and the best weights score as they did. They are scored
     after step 2, and step 3 shows that this leaves the training as it was.

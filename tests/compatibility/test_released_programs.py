@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 import torch
 import runs
-from repetitions import repetition
+from repetitions import LARGEST, all_but, repetition
 from systems import SYSTEMS, tiny_data
 from test_released import stored_run
 
@@ -32,7 +32,7 @@ def python(*words, cwd: Path = CHECKOUT, **options) -> str:
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("name", SYSTEMS)
+@pytest.mark.parametrize("name", all_but(SYSTEMS, long=LARGEST))
 def test_a_subclass_with_its_own_read(name, tmp_path, tmp_path_factory):
     options = SHORT | {"batch_size": 4, "max_steps": 2}
     _, *words = SYSTEMS[name].words(tiny_data(tmp_path_factory, name), tmp_path, options)

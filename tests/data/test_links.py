@@ -10,6 +10,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from repetitions import LARGEST, all_but
 import runs
 from PIL import Image
 from stereo_trees import put
@@ -148,7 +149,7 @@ def test_both_trainers_and_the_pack_read_each_training_scene_once(system, layout
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("system", ALL)
+@pytest.mark.parametrize("system", all_but(ALL, long=LARGEST))
 def test_index_and_check_count_as_without_links(system, tmp_path):
     root = tmp_path / "set"
     write_scenes(system, root, "b", "c")

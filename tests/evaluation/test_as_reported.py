@@ -63,7 +63,7 @@ SHORT += " max_steps=2 validate_every=1 workers=0"
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("system", ["lbm", "moge", "pi3", *long_only("stereo", "mvdiff")])
+@pytest.mark.parametrize("system", ["lbm", "moge", *long_only("pi3", "stereo", "mvdiff")])
 def test_eval_gives_the_best_column(system, tmp_path):
     case = CASES[system]
     data, run, scores = tmp_path / "data", tmp_path / "run", tmp_path / "scores.json"

@@ -6,7 +6,7 @@ from dataclasses import asdict
 import numpy as np
 import pytest
 import torch
-from repetitions import long_only
+from repetitions import all_but, long_only
 from runs import checkpoint, once, run, script
 from systems import SYSTEMS, tiny_data
 
@@ -39,7 +39,7 @@ def compared(tmp_path) -> dict:
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("name", HARMFUL)
+@pytest.mark.parametrize("name", all_but(HARMFUL, long=["stereo"]))
 def test_a_harmful_refinement_is_turned_off(name, words, tmp_path, monkeypatch):
     monkeypatch.setattr(*HARMFUL[name])
     first = script(*words)
@@ -61,7 +61,7 @@ def test_a_run_of_0_10_keeps_refining(name, words, tmp_path, monkeypatch):
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("name", ["stereo", "pi3", *long_only("lbm")])
+@pytest.mark.parametrize("name", ["pi3", *long_only("lbm", "stereo")])
 @pytest.mark.parametrize("place", ["gpu", *long_only("ranks")])
 def test_the_choice_is_stored(name, place, words, tmp_path):
     if place == "gpu":

@@ -122,7 +122,7 @@ def test_an_adapter_merged_into_the_official_layout_infers_the_same(run, tmp_pat
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("name", ["lbm", "moge", "pi3", *long_only("stereo", "mvdiff")])
+@pytest.mark.parametrize("name", ["moge", "pi3", *long_only("lbm", "stereo", "mvdiff")])
 def test_a_run_that_continues_without_learning_infers_the_same(run, tmp_path, tmp_path_factory):
     words = [*rates(run.name, 1e-30), *REPEATED[run.name].split()]
     fine_tune(tmp_path_factory, run.name, tmp_path, *words, init=run.workspace)

@@ -58,7 +58,9 @@ def files(tmp_path):
 
 @pytest.mark.expensive
 @pytest.mark.parametrize(
-    "block", one_of(BLOCKS, BLOCKS[2], BLOCKS[3]), ids=["lbm", "stereo", "moge", "lidar"]
+    "block",
+    one_of(BLOCKS, BLOCKS[2], BLOCKS[3], long=[BLOCKS[1]]),
+    ids=["lbm", "stereo", "moge", "lidar"],
 )
 def test_the_commands_train(block, files):
     for command in block.splitlines():

@@ -11,7 +11,7 @@ import pytest
 import runs
 import systems
 import torch
-from repetitions import one_of
+from repetitions import LARGEST, one_of
 
 from bench import finetune
 from common import config
@@ -35,7 +35,7 @@ SHORT = "workers=0 log_every=1 batch_size=2 data.check=false val.keep=off val.dr
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("name", one_of(systems.NAMES, "moge"))
+@pytest.mark.parametrize("name", one_of(systems.NAMES, "moge", long=LARGEST))
 def test_a_run_from_weights_tells_what_it_gained(name, tmp_path, tmp_path_factory):
     data = systems.tiny_data(tmp_path_factory, name)
     options = DATA[name].replace("{}", str(data))

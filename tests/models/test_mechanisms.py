@@ -59,7 +59,7 @@ GAINS = {
         pytest.param("stereo", "small", [1], marks=repetition),
         pytest.param("moge", "small", [6], marks=repetition),
         pytest.param("pi3", "small", [4], marks=repetition),
-        pytest.param("mvdiff", "small", [3], marks=repetition),
+        pytest.param("mvdiff", "small", [3], marks=slow),
         *(pytest.param(system, "base", [], marks=slow) for system in GAINS),
     ],
 )

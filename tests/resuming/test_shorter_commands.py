@@ -45,7 +45,7 @@ def own(name, tmp_path, tmp_path_factory):
     return train
 
 
-@pytest.mark.parametrize("name", ["lbm", "moge", "pi3", *long_only("stereo", "mvdiff")])
+@pytest.mark.parametrize("name", ["lbm", *long_only("moge", "pi3", "stereo", "mvdiff")])
 def test_a_resume_needs_no_init(name, own, tmp_path):
     own("whole", "--init small max_steps=2")
     own("run", "--init small max_steps=1")

@@ -162,7 +162,7 @@ NEW = {
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("name", ["lbm", "moge", "pi3", *long_only("stereo", "mvdiff")])
+@pytest.mark.parametrize("name", ["moge", *long_only("lbm", "pi3", "stereo", "mvdiff")])
 def test_init_allow_names_what_is_new_or_left_over(name, tiny, tmp_path):
     """The error's own advice makes the run start, from all other weights."""
     old = shutil.copytree(tiny.first(name), tmp_path / "old")

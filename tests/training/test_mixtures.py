@@ -8,6 +8,7 @@ from types import SimpleNamespace
 
 import cv2
 import pytest
+from repetitions import LARGEST, all_but
 from runs import ROOT, generated, metrics, script
 from short_runs import TWO_STEPS, Tiny
 from systems import NAMES, SYSTEMS, tiny_data
@@ -138,7 +139,7 @@ def test_validation_sets_have_rows_and_one_without_labels_is_left_out(tiny, tmp_
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("name", all_but(NAMES, long=LARGEST))
 def test_init_from_a_run_names_its_step_and_warns_if_unfinished(name, tiny):
     first = tiny.first(name)
     output = tiny.start(name, {"init": first}, {"from_scratch": False} if name == "mvdiff" else {})

@@ -8,6 +8,7 @@ from unittest import mock
 import huggingface_hub
 import numpy as np
 import pytest
+from repetitions import LARGEST, all_but
 import torch
 import yaml
 from runs import ROOT
@@ -135,7 +136,7 @@ def test_the_class_of_the_manual_keeps_the_geometry(size, data):
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("system", SYSTEMS)
+@pytest.mark.parametrize("system", all_but(SYSTEMS, long=LARGEST))
 def test_an_own_class_trains_and_fine_tunes(system, data, trained, tmp_path):
     words = data, tmp_path, "--tiny", "--steps", 1, "--init", trained(system)
     run = train(system, *words)

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from repetitions import one_of, repetition
+from repetitions import LARGEST, one_of, repetition
 from runs import ROOT, checkpoint, log_of, metrics, parts_table
 from short_runs import TWO_STEPS, Tiny
 from systems import NAMES, SYSTEMS
@@ -62,7 +62,7 @@ RANDOM = {
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("name", one_of(NAMES, "pi3", "mvdiff"))
+@pytest.mark.parametrize("name", one_of(NAMES, "pi3", "mvdiff", long=LARGEST))
 def test_every_run_names_the_weights_of_each_part(name, tiny):
     others = ["autoencoder", "image encoder"] if name == "mvdiff" else []
     frozen = dict.fromkeys(others, "mvdiff/tiny")
@@ -77,7 +77,7 @@ def test_every_run_names_the_weights_of_each_part(name, tiny):
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("name", one_of(["lbm", "stereo", "moge", "pi3"], "moge"))
+@pytest.mark.parametrize("name", one_of(["lbm", "stereo", "moge", "pi3"], "moge", long=LARGEST))
 def test_the_table_has_the_optimizers_rates(name, tiny, tmp_path):
     encoder, *others = RANDOM[name]
     tiny.start(name, {"lr": 3e-4, "encoder_lr": 2e-5})
