@@ -24,7 +24,7 @@ from common import dist
 from {system} import infer
 predict = infer._predict
 infer._predict = lambda *args: time.sleep(dist.rank() == {late}) or predict(*args)
-dist.run(infer.main)
+dist.run(lambda: infer.main() or dist.gather(None))  # as a program of the user may
 """
 LATE_SAVE = """
 save, rate = save_checkpoint, set_lr
@@ -48,8 +48,14 @@ def test_infer_finishes_the_good_input_and_names_each_bad_one(system, bad, tmp_p
     code = 1 if bad else 0
     output = runs.run(script, images, *words, ranks=3, code=code, PYTHONPATH=str(runs.ROOT))
     assert (tmp_path / "out" / ("good.pfm" if system == "stereo" else "good/depth.npy")).exists()
-    errors = "\n".join(line for line in output.splitlines() if line.startswith("error: "))
+    errors = "\n".join(line for line in output.splitlines() if "waits for the others" in line)
     assert all(f"{name}.jpg" in errors for name in bad)
+
+
+def test_plain_warns_on_any_rank(monkeypatch, capsys):
+    monkeypatch.setenv("RANK", "1")
+    import_module("pi3.plain")._warn_of_clipping([{"loss": torch.tensor(11.0)}], 10)
+    assert "1 of 1 batches" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(("rank", "code"), [(0, 1), (1, 0)])
@@ -85,7 +91,8 @@ def test_plain_refuses_machines_that_differ(system, tmp_path, monkeypatch):
 
     ranks = mock.Mock(get_world_size=lambda: 3, all_gather_object=gather, get_rank=lambda: 0)
     monkeypatch.setattr(PLAIN[system], "dist", ranks)
-    cases = [(0, 3, "OUT"), ((5, 0.5), (5, 0.25), "--lr"), (None, torch.float16, "bf16")]
+    cases = [(0, 3, "OUT"), ((5, 0.5, 7, False), (), "--lr"), (None, torch.float16, "bf16")]
+    monkeypatch.setitem(PLAIN[system].TINY, "save_every", 7)
     for own, other, named in cases:  # noqa: B007 (`gather` reads them)
         assert named in refusal(system, tmp_path, tmp_path, "--tiny", "--steps", 5, "--lr", 0.5)
 

@@ -205,12 +205,37 @@ def matching_in_two_stages(method, option, **_):
     assert not torch.allclose(eval(call, names), expected, atol=0.02, rtol=0.01)
 
 
+@checks("lbm", "LBM_online")
+def tracking(start, step, *keys, **_):
+    model = import_module("lbm.weights").load_model("small", "cpu")
+    names = {"model": model, "points": torch.tensor([[40.0, 20], [9, 50]])}
+    names |= {"frame": torch.randint(256, (1, 3, 64, 96), dtype=torch.uint8)}
+    exec(start, names := vars(import_module("lbm.model")) | names)
+    out = eval(step, names)
+    assert set(out) == set(keys) and (out["points"] - names["points"]).abs().max() < 4
+
+
+@checks("mvdiff", "from_pretrained")
+def loading_mvdiff(call, **_):
+    names = vars(import_module("mvdiff.weights")) | {"name": "small", "device": "cpu"}
+    assert eval(call, names).unet.num_views == 6
+
+
+@checks("mvdiff", "guidance_scale")
+def generating(call, *keys, **_):
+    model = import_module("mvdiff.weights").load_model("small", "cpu")
+    rgba = np.pad(np.full((16, 16, 4), 255, np.uint8), [(8, 8), (8, 8), (0, 0)])
+    out = eval(call.replace("20", "2"), {"model": model, "rgba": rgba})
+    for views in (out[eval(key)] for key in keys[:2]):
+        assert views.dtype == np.uint8 and views.shape == (6, *[views.shape[1]] * 2, 3)
+
+
 def test_every_row_has_one_check():
     assert sorted(keys_of(row) for row in rows()) == sorted([key] for key in CHECKS)
 
 
 def case_of(key: tuple[str, str]):
-    is_expensive = key[0] in ("stereo", "Pi3X", "moge, pi3")
+    is_expensive = key[0] in ("stereo", "Pi3X", "moge, pi3", "lbm", "mvdiff")
     return pytest.param(*key, marks=[pytest.mark.expensive] * is_expensive)
 
 
