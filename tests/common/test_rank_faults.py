@@ -91,8 +91,7 @@ def test_plain_refuses_machines_that_differ(system, tmp_path, monkeypatch):
 
     ranks = mock.Mock(get_world_size=lambda: 3, all_gather_object=gather, get_rank=lambda: 0)
     monkeypatch.setattr(PLAIN[system], "dist", ranks)
-    cases = [(0, 3, "OUT"), ((5, 0.5, 7, False), (), "--lr"), (None, torch.float16, "bf16")]
-    monkeypatch.setitem(PLAIN[system].TINY, "save_every", 7)
+    cases = [(0, 3, "OUT"), ((5, 0.5, 1, False), (), "--lr"), (None, torch.float16, "bf16")]
     for own, other, named in cases:  # noqa: B007 (`gather` reads them)
         assert named in refusal(system, tmp_path, tmp_path, "--tiny", "--steps", 5, "--lr", 0.5)
 
