@@ -259,7 +259,7 @@ def command(tmp_path_factory) -> list:
     [
         "data.replay=0.1",
         "preserve=[]",
-        *long_only("data.replay=0.1 data.replay_from={scenes}"),
+        "data.replay=0.1 data.replay_from={scenes}",
         *long_only("data.weights.tartanair=0.1 data.tartanair.root={scenes}"),
     ],
 )
