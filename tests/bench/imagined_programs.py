@@ -1,4 +1,4 @@
-"""Programs for the imagined GPU: `python tests/bench/imagined_programs.py NAME ...` prints JSON."""
+"""Programs for the imagined GPU, which print JSON. test_launches.py starts them."""
 
 import json
 import sys

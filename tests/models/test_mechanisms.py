@@ -59,7 +59,7 @@ GAINS = {
         pytest.param("stereo", "small", [1], marks=repetition),
         pytest.param("moge", "small", [6], marks=repetition),
         pytest.param("pi3", "small", [4], marks=repetition),
-        pytest.param("mvdiff", "small", [3], marks=slow),
+        pytest.param("mvdiff", "small", [3], marks=repetition),
         *(pytest.param(system, "base", [], marks=slow) for system in GAINS),
     ],
 )
@@ -87,7 +87,7 @@ def test_each_part_of_an_included_model_keeps_its_gain(system, name, samples, fe
         ),
         pytest.param(learning.lbm_second_layer, {"second layer": 0.3}, marks=slow),
         (learning.pi3_confidence, {"confidence": 0.3}),
-        pytest.param(learning.pi3x_scale, {"scale": 0.75}, marks=slow),
+        pytest.param(learning.pi3x_scale, {"scale": 0.75}, marks=repetition),
         pytest.param(learning.moge_2_heads, {"normals": 0.6, "scale": 0.6}, marks=repetition),
     ],
     ids=lambda value: getattr(value, "__name__", ""),
