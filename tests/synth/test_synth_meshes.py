@@ -291,6 +291,12 @@ def test_edges_stray_lines_and_another_name_for_the_corners_do_no_harm(tmp_path,
     assert len(meshes.read_mesh(tmp_path / "a.ply").corners) == len(corners) - 2
 
 
+def test_undeclared_values_after_a_face_are_not_taken_for_the_next_one(tmp_path):
+    faces = [((0, 1, 2, 3), ()), ((0, 1, 2), (3, 2, 1, 0)), ((0, 2, 3), ())]
+    (tmp_path / "a.ply").write_bytes(polygons("ascii", faces))
+    assert np.array_equal(meshes.read_mesh(tmp_path / "a.ply", "z").corners[1], SQUARE[[0, 2, 3]])
+
+
 def test_vertex_colours_stay_if_the_texture_is_missing(tmp_path):
     names = ["x", "y", "z", "s", "t", "red", "green", "blue"]
     header = "ply\nformat ascii 1.0\ncomment TextureFile lost.png\nelement vertex 3\n"
