@@ -17,6 +17,7 @@ import pytest
 import runs
 import stereo_trees
 import torch
+from boards import accumulated
 from repetitions import long_only, one_of, repetition
 from runs import ROOT
 from videos import make_video, moving
@@ -712,14 +713,13 @@ def test_old_views_and_meshes_go(start, tmp_path):
 
 @pytest.mark.expensive
 def test_a_trainings_curves_stay_in_tensorboard(start, tmp_path):
-    from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
     from torch.utils.tensorboard import SummaryWriter
 
     with SummaryWriter(tmp_path / "out/tb") as board:
         board.add_scalar("loss", 1.0, 5)
     for _ in range(2):
         assert start(f"pi3/infer.py {{in}}/left {PI3} --out out")[0] == 0
-    events = EventAccumulator(str(tmp_path / "out/tb")).Reload()
+    events = accumulated(tmp_path / "out/tb")
     assert [event.step for event in events.Scalars("loss")] == [5]
     assert len(events.Tensors("scene_VERTEX")) == 1
 

@@ -6,7 +6,7 @@ import stat
 
 import pytest
 import runs
-from test_common_log import board
+from boards import accumulated
 
 from common import draw
 from common.resume import backups
@@ -54,7 +54,7 @@ def test_logs_are_complete_after_the_disk_was_full_twice(tmp_path):
     rows = (tmp_path / "metrics.jsonl").read_text().splitlines()
     assert [json.loads(row)["loss"] for row in rows] == steps
     assert [text for text in texts(tmp_path) if "line" in text] == [f"line {n}" for n in steps]
-    events = board(tmp_path)
+    events = accumulated(tmp_path / "tb")
     assert [event.step for event in events.Scalars("loss")] == steps
     assert {4, 15, 19, 25, 30} <= {event.step for event in events.Images("x")}
     assert len(list((tmp_path / "tb").iterdir())) <= 4  # not one for each failed attempt

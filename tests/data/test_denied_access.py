@@ -14,9 +14,9 @@ from unittest import mock
 
 import pytest
 import runs
+from boards import logged
 from repetitions import long_only
 from systems import SYSTEMS, tiny_data
-from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 from test_known_sources import ALL, OPTIONS, project  # noqa: F401
 from test_links import LISTING, age, check, link, packed, plain, split_of, tool, trained
 from test_links import write_scenes, write_split
@@ -221,9 +221,7 @@ def test_a_private_archive_does_not_stop_a_rollback(train, tmp_path):
     (archive,) = tmp_path.glob("run/source/*.zip")
     denying([archive], lambda: train("run", 2, checkpoint=1))
     assert all(path.stat().st_size for path in tmp_path.rglob("*.zip"))
-    events = EventAccumulator(str(tmp_path / "run/tb"), purge_orphaned_data=False).Reload()
-    loss = next(tag for tag in events.Tags()["scalars"] if "loss" in tag)
-    assert [event.step for event in events.Scalars(loss)] == [1, 2]
+    assert [step for step, _ in logged(tmp_path / "run", "loss/loss")] == [1, 2]
     change = denying([archive], lambda: source.describe_change({}, tmp_path / "run", 1))
     assert "permission denied" in change and "damaged" not in change
 

@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 import test_moge_model
 import torch
+from boards import accumulated
 from repetitions import repetition
 from runs import (
     ROOT,
@@ -139,9 +140,7 @@ def test_the_users_command(images, tmp_path):
     assert truth.shape == np.load(vis / "step_00000001/0001/points.npy").shape
     assert truth.shape == read_image(vis / "gt/0001/normal.png").shape
 
-    from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
-
-    tags = EventAccumulator(str(tmp_path / "v1" / "tb")).Reload().Tags()
+    tags = accumulated(tmp_path / "v1" / "tb").Tags()
     assert {"loss/loss", "train/lr", "time/step", "val/fov_x.mae"} <= set(tags["scalars"])
     assert "train/comparison" in tags["images"]
 

@@ -12,6 +12,7 @@ import golden
 import numpy as np
 import pytest
 import torch
+from boards import accumulated
 from repetitions import repetition
 from runs import (
     ROOT,
@@ -33,10 +34,10 @@ from common.log import Logger
 from common.state import new_state
 from pi3 import eval as evaluation
 from pi3 import infer as inference
+from pi3 import metrics as metrics_of
 from pi3 import train
 from pi3.dataset import Mixture, open_split, prepare, unpack
 from pi3.eval import pose_scores, predict, summary, truth_of
-from pi3 import metrics as metrics_of
 from pi3.loss import total_loss
 from pi3.model import Pi3, as_arrays
 from pi3.nets.geometry import make_poses, nearest_rotation, scale_poses, transform, unproject
@@ -263,9 +264,7 @@ def test_validation_pictures_tensorboard_evaluation_and_inference(
     assert log_of(folder).count("pose AUC@30") == 4
     assert not (folder / "checkpoint" / "00000001.pt").exists()
     assert read_image(folder / "vis/step_00000002/train_image_truth_depth.png").any()
-    from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
-
-    events = EventAccumulator(str(folder / "tb")).Reload()
+    events = accumulated(folder / "tb")
     tags = {"loss/loss", "loss/normals", "train/lr", "train/grad_norm", "val/auc@30"}
     assert tags <= set(events.Tags()["scalars"])
     assert "train/image_truth_depth" in events.Tags()["images"]

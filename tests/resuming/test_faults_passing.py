@@ -17,9 +17,9 @@ import forks
 import numpy as np
 import pytest
 import runs
+from boards import accumulated
 from repetitions import one_of
 from systems import SYSTEMS, tiny_data
-from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 from test_common_data import batches
 
 from common import checkpoint, data, dist
@@ -331,6 +331,6 @@ def test_four_ranks_outlast_a_full_disk_missing_data_and_a_hang_up(tmp_path, tmp
     runs.same_end(workspace, straight, steps)
     best = [checkpoint.load_file(run / "checkpoint/best.pt") for run in (workspace, straight)]
     assert runs.difference(*best) == []
-    events = EventAccumulator(str(workspace / "tb")).Reload()
+    events = accumulated(workspace / "tb")
     assert {point.step for point in events.Scalars("loss/loss")} == set(range(1, steps + 1))
     assert events.Images("train/tracks")[-1].step == steps

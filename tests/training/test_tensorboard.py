@@ -10,11 +10,11 @@ import numpy as np
 import pytest
 import runs
 import torch
+from boards import logged
 from repetitions import one_of
 from short_runs import NARROW
 from systems import NAMES, SYSTEMS, tiny_data
 from ten_loops import watched
-from tensorboard.backend.event_processing.event_file_loader import LegacyEventFileLoader
 from test_common_log import Counts, lines, started, state
 from test_common_validation import Run
 from test_finished import hparams
@@ -27,15 +27,6 @@ from common.state import NoValidation
 from stereo.readers import list_pairs, read_truth
 
 QUICK = {"workers": 0, "max_steps": 2}
-
-
-def logged(workspace, tag: str) -> list[tuple[int, float]]:
-    """All points of a tag, without purging any, as by TensorBoard's default loader."""
-    # A name has the second, and ends in a counter that may go from 9 to 10 within it
-    order = lambda path: (path.name.split(".")[3], len(path.name), path.name)
-    files = sorted((workspace / "tb").iterdir(), key=order)
-    events = [event for file in files for event in LegacyEventFileLoader(str(file)).Load()]
-    return [(e.step, v.simple_value) for e in events for v in e.summary.value if v.tag == tag]
 
 
 # ------------------------------------------------------------------------------ which run is best
