@@ -2,6 +2,7 @@
 
 import math
 import os
+import random
 import runpy
 import shutil
 import subprocess
@@ -12,6 +13,7 @@ import pretended_gpu
 import pytest
 import torch
 from runs import ROOT
+from seeds import seeded
 
 from bench.imagined_gpu import runtime_environment
 from common.runtime import memory
@@ -98,6 +100,23 @@ def test_outside_linux_one_line_says_so(monkeypatch):
     monkeypatch.setattr(sys, "platform", "darwin")
     with pytest.raises(SystemExit, match="need Linux"):
         runpy.run_path(str(ROOT / "tests" / "conftest.py"))
+
+
+def draw():
+    return random.random(), torch.rand(()).item()
+
+
+@pytest.fixture(scope="module")
+def drawn_by_a_fixture():
+    return draw()
+
+
+@pytest.mark.parametrize("turn", [1, 2])
+def test_random_numbers_do_not_depend_on_earlier_tests(turn, drawn_by_a_fixture, request):
+    for name, drawn in ((request.node.nodeid, draw()), ("drawn_by_a_fixture", drawn_by_a_fixture)):
+        with seeded(name):
+            assert draw() == drawn
+    assert not set(draw()) & set(drawn_by_a_fixture)
 
 
 def test_no_test_sees_a_gpu_or_a_launcher():

@@ -30,6 +30,7 @@ import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
+from seeds import seeded
 from test_moge_model import V1, V2
 from test_pi3_model import SIZES, X_SIZES, tiny_x
 from torch import nn
@@ -53,6 +54,7 @@ FILES = {
 
 
 @cache
+@seeded("contract")  # only its first caller would see the seed below
 def _load(name: str) -> nn.Module:
     torch.manual_seed(0)
     if name == "pi3x":

@@ -76,6 +76,7 @@ def serve() -> None:
     for name in PRELOAD:
         with suppress(Exception):  # what is broken fails in the script that needs it
             importlib.import_module(name)
+    importlib.import_module("seeds").seed_from("server")
     gc.collect()
     gc.freeze()  # a collection in a forked process then passes over all that is here
     gc.set_threshold(YOUNG_OBJECTS)

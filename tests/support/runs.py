@@ -19,6 +19,7 @@ from pathlib import Path
 
 import forks
 import torch
+from seeds import seeded
 
 ROOT = Path(__file__).resolve().parents[2]
 ENV = {
@@ -148,7 +149,8 @@ def once(tmp_path_factory, name: str, make) -> Path:
     with open(base / f"{name}.lock", "w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not done.exists():
-            make(folder)
+            with seeded(name):
+                make(folder)
             done.touch()
     return folder
 
