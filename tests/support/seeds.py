@@ -8,7 +8,7 @@ import torch
 
 
 def seed_from(name):
-    """Each name gives another seed, so two runs of a script that forgets to seed still differ."""
+    """Each name gives another seed, so a test and its fixtures draw different numbers."""
     seed = zlib.crc32(name.encode())
     random.seed(seed)
     torch.default_generator.manual_seed(seed)

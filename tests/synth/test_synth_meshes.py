@@ -297,6 +297,17 @@ def test_undeclared_values_after_a_face_are_not_taken_for_the_next_one(tmp_path)
     assert np.array_equal(meshes.read_mesh(tmp_path / "a.ply", "z").corners[1], SQUARE[[0, 2, 3]])
 
 
+@pytest.mark.parametrize(
+    "change", [(b"\nproperty", b"\n  property"), (b"\n", b"\r\r\n"), (b"4 0 1", b"4 0.0 1.0")]
+)
+def test_indentation_odd_line_ends_and_whole_floats_change_nothing(tmp_path, change):
+    content = polygons("ascii", [((0, 1, 2, 3), ())])
+    assert change[0] in content
+    (tmp_path / "a.ply").write_bytes(content)
+    (tmp_path / "b.ply").write_bytes(content.replace(*change))
+    assert np.array_equal(*(meshes.read_mesh(tmp_path / f"{it}.ply").corners for it in "ab"))
+
+
 def test_vertex_colours_stay_if_the_texture_is_missing(tmp_path):
     names = ["x", "y", "z", "s", "t", "red", "green", "blue"]
     header = "ply\nformat ascii 1.0\ncomment TextureFile lost.png\nelement vertex 3\n"
