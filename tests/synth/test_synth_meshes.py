@@ -298,14 +298,27 @@ def test_undeclared_values_after_a_face_are_not_taken_for_the_next_one(tmp_path)
 
 
 @pytest.mark.parametrize(
-    "change", [(b"\nproperty", b"\n  property"), (b"\n", b"\r\r\n"), (b"4 0 1", b"4 0.0 1.0")]
+    "change",
+    [
+        (b"\nproperty", b"\n  property"),
+        (b"\n", b"\r\r\n"),
+        (b"4 0 1", b"4 0.0 1.0"),
+        (b"element vertex", b"comment see end_header\nelement vertex"),
+    ],
 )
-def test_indentation_odd_line_ends_and_whole_floats_change_nothing(tmp_path, change):
+def test_the_formatting_of_a_text_ply_changes_nothing(tmp_path, change):
     content = polygons("ascii", [((0, 1, 2, 3), ())])
     assert change[0] in content
     (tmp_path / "a.ply").write_bytes(content)
     (tmp_path / "b.ply").write_bytes(content.replace(*change))
     assert np.array_equal(*(meshes.read_mesh(tmp_path / f"{it}.ply").corners for it in "ab"))
+
+
+@pytest.mark.parametrize("face", [((0, 1.5, 2), ()), ((0, 1, 2), (1.5, 0, 0))])
+def test_a_fraction_is_not_truncated_to_a_faces_index_or_colour(tmp_path, face):
+    (tmp_path / "a.ply").write_bytes(polygons("ascii", [face]))
+    with pytest.raises(ValueError, match=r"a\.ply: .* 1\.5 .* integer"):
+        meshes.read_mesh(tmp_path / "a.ply")
 
 
 def test_vertex_colours_stay_if_the_texture_is_missing(tmp_path):
