@@ -34,10 +34,10 @@ from common.log import Logger
 from common.state import new_state
 from pi3 import eval as evaluation
 from pi3 import infer as inference
-from pi3 import metrics as metrics_of
 from pi3 import train
 from pi3.dataset import Mixture, open_split, prepare, unpack
 from pi3.eval import pose_scores, predict, summary, truth_of
+from pi3 import metrics as metrics_of
 from pi3.loss import total_loss
 from pi3.model import Pi3, as_arrays
 from pi3.nets.geometry import make_poses, nearest_rotation, scale_poses, transform, unproject

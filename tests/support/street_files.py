@@ -4,6 +4,8 @@ from pathlib import Path
 
 import cv2
 import numpy as np
+from boards import accumulated
+from tensorboard.util.tensor_util import make_ndarray
 
 from common.draw import colorize
 
@@ -69,10 +71,7 @@ def assert_board_shows(folder: Path, points: np.ndarray) -> None:
     """TensorBoard's one cloud begins with these points (n, 3) of the first camera's frame, with y
     up, at any place and size.
     """
-    from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
-    from tensorboard.util.tensor_util import make_ndarray
-
-    events = EventAccumulator(str(folder)).Reload()
+    events = accumulated(folder)
     (tag,) = (tag for tag in events.Tags()["tensors"] if tag.endswith("_VERTEX"))
     shown = make_ndarray(events.Tensors(tag)[0].tensor_proto)[0][: len(points)] * (1, -1, -1)
     shown, points = (it - np.median(it, 0) for it in (shown, points))
