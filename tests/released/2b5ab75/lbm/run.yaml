@@ -1,5 +1,5 @@
 data:
-  root: released/bf7a093/lbm/set
+  root: released/2b5ab75/lbm/set
   exclude: null
   frames: 2
   max_stride: 1
@@ -66,7 +66,7 @@ bf16_gradients: false
 checkpointing: false
 compile: auto
 cuda_graphs: false
-workspace: released/bf7a093/lbm/run
+workspace: released/2b5ab75/lbm/run
 checkpoint: latest
 init: null
 init_section: auto

@@ -1,7 +1,7 @@
 data:
   datasets:
   - name: generated
-    path: released/bf7a093/stereo/set
+    path: released/2b5ab75/stereo/set
   image_sizes:
   - - 96
     - 64
@@ -90,7 +90,7 @@ amp_dtype: null
 bf16_gradients: false
 checkpointing: false
 compile: false
-workspace: released/bf7a093/stereo/run
+workspace: released/2b5ab75/stereo/run
 checkpoint: latest
 init: null
 init_section: auto

@@ -1,5 +1,5 @@
 data:
-  root: released/bf7a093/mvdiff/set
+  root: released/2b5ab75/mvdiff/set
   object_list: null
   invalid_list: null
   max_objects: 4
@@ -38,7 +38,7 @@ lora_layers:
 - '*.to_*'
 parts:
   unet: null
-  unet_config: released/bf7a093/mvdiff/unet.json
+  unet_config: released/2b5ab75/mvdiff/unet.json
   vae: null
   image_encoder: null
   scheduler: null
@@ -90,7 +90,7 @@ allow_tf32: true
 bf16_gradients: false
 checkpointing: false
 compile: false
-workspace: released/bf7a093/mvdiff/run
+workspace: released/2b5ab75/mvdiff/run
 checkpoint: latest
 seed: 42
 max_steps: 2

@@ -94,9 +94,9 @@ compile: false
 ema: true
 ema_decay: 0.99
 ema_warmup: false
-workspace: released/bf7a093/moge/run
+workspace: released/2b5ab75/moge/run
 checkpoint: latest
-init: released/bf7a093/moge/first
+init: released/2b5ab75/moge/first
 init_section: auto
 init_allow: []
 preserve: null
