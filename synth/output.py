@@ -16,7 +16,7 @@ from pathlib import Path
 import cv2
 import numpy as np
 
-from common.files.disk import write_whole
+from common.files.disk import refuse_url, write_whole
 from common.runtime import system
 from common.runtime.bars import progress_bar
 from synth.scene import RENDERER
@@ -40,6 +40,7 @@ def stamp(out: Path, kind: str, args: Namespace, names: str, more: dict, **later
 
     later: settings that earlier versions did not note.
     """
+    refuse_url(out)
     path = out / "synth.json"
     options = {name: getattr(args, name) for name in names.split()}
     settings = {"kind": kind, **options, **more, "renderer": RENDERER, **later}

@@ -45,6 +45,14 @@ def is_exhausted(error: Exception) -> bool:
     return any(words in str(error) for words in EXHAUSTED)
 
 
+def add_advice(error: Exception, advice: str) -> None:
+    """Appends a line to PyTorch's out-of-memory error, unless it has one. Its type stays."""
+    is_open = len(error.args) == 1 and not hasattr(error, "has_advice")
+    if advice and is_open and is_exhausted(error):
+        error.args = (f"{str(error).rstrip()}\n{advice}",)
+        vars(error)["has_advice"] = True
+
+
 def control_groups() -> list[Path]:
     """Returns the folders of the nested cgroups whose limits apply to this process."""
     folders = []
