@@ -208,7 +208,7 @@ def requirements_in(name):
 
 
 @pytest.mark.rule
-@pytest.mark.parametrize("minor", range(10, 15))
+@pytest.mark.parametrize("minor", range(10, 16))
 def test_the_constraints_pin_every_requirement(minor):
     python = {"python_version": f"3.{minor}", "python_full_version": f"3.{minor}.2"}
     pinned = {}
