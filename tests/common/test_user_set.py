@@ -282,7 +282,7 @@ def test_opening_takes_no_time_for_each_item(tmp_path):
         RGB.astype(np.float64),
         RGB.tolist(),
         Image.fromarray(RGB),
-        Image.fromarray(RGB).quantize(),
+        Image.fromarray(RGB).quantize(method=Image.Quantize.MEDIANCUT),
         np.dstack([RGB, RGB[..., :1]]),
     ],
 )

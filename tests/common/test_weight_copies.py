@@ -64,6 +64,11 @@ def test_the_ancestor_is_found_in_a_mapped_file(is_zip, tmp_path, monkeypatch):
         return load(*arguments, **options)
 
     monkeypatch.setattr(torch, "load", noting)
-    assert ancestor_of(str(file), folder) == "small"
-    read_tensors(file)
+    if is_zip or torch.__version__ < "2.16":
+        assert ancestor_of(str(file), folder) == "small"
+        read_tensors(file)
+    else:  # PyTorch refuses the older format, and it is the later read that says so
+        assert ancestor_of(str(file), folder) == "none"
+        with pytest.raises(ValueError, match=r"tuned\.pt has the file format of PyTorch 1\.5"):
+            read_tensors(file)
     assert mapped == [is_zip, False]

@@ -295,9 +295,13 @@ def test_a_loaded_model_does_not_depend_on_its_file(system, form, tmp_path):
         path = tmp_path / "model.pt"
         content = read_weights(small)[1] | {"model": state_of(model)}  # float32: needs no cast
         torch.save(content, path, _use_new_zipfile_serialization=form == "zip")
-    loaded = load("small", unet=path) if system == "mvdiff" else load(path)
-    overwrite(path)
-    assert not difference(state_of(loaded), state_of(model))
+    if form == "legacy" and torch.__version__ >= "2.16":  # which refuses that format
+        with pytest.raises(ValueError, match=r"model\.pt has the file format of .* convert it"):
+            load(path)
+    else:
+        loaded = load("small", unet=path) if system == "mvdiff" else load(path)
+        overwrite(path)
+        assert not difference(state_of(loaded), state_of(model))
 
 
 def test_weights_that_a_program_has_read_do_not_depend_on_their_file(tmp_path):
