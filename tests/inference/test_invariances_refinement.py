@@ -245,7 +245,7 @@ def write_results(folder, monkeypatch, frames, out, *words) -> str:
     for number, frame in enumerate(frames):
         invariances.write_image(folder / "in/color" / f"{number}.png", frame.image)
 
-    def predict(model, images, *_):
+    def predict(model, images, *_, **__):
         assert np.array_equal(images[-1], resized(frames[-1].image, frames[0].image.shape, PIXELS))
         return out
 

@@ -64,7 +64,7 @@ def test_refined_cameras_of_three_kinds_project_the_true_points(tmp_path, monkey
     local, poses = torch.stack(local), torch.from_numpy(np.stack(poses))
     out = {"local_points": local, "camera_poses": poses, "points": transform(poses, local)}
     out = {name: value.numpy() for name, value in out.items()}
-    monkeypatch.setattr(infer, "predict_parts", lambda *_: out)
+    monkeypatch.setattr(infer, "predict_parts", lambda *_, **__: out)
     monkeypatch.setattr("pi3.inference.refine.TRIALS", 1)  # views that are tried as the first
     words = [tmp_path / "in", "--checkpoint", "small", "--pixel_limit", 5000, "--refine"]
     monkeypatch.setattr("sys.argv", ["", *map(str, words), "--colmap", "--out", str(tmp_path)])

@@ -175,17 +175,12 @@ def test_val_off_turns_validation_off(name, tmp_path):
     [
         ("lbm", "model.memory_size=0"),
         ("lbm", "model.top_k_regions=0"),
-        ("lbm", "val.videos=None"),
         ("moge", "loss.normal.weight=0"),
         ("moge", "loss.synthetic.normal=false"),
         ("moge", "loss.other=null"),
         ("stereo", "optimizer.params.0.params.exclude=null"),
-        ("moge", "val.images=None"),
         ("moge", "optimizer={betas: [0.5, 0.9]}"),
         ("stereo", "optimizer={betas: [0.5, 0.9]}"),
-        ("stereo", "val.pairs=None"),
-        ("pi3", "max_steps=None"),
-        ("mvdiff", "data.max_objects=None"),
     ],
 )
 def test_a_wrong_value_ends_in_one_error_line(name, option, tmp_path):
@@ -193,6 +188,24 @@ def test_a_wrong_value_ends_in_one_error_line(name, option, tmp_path):
     for last in (option, written(tmp_path, option.replace("=", ": "))):
         (line,) = script(*words, last, code=2).splitlines()
         assert line.startswith("error: ") and option.partition("=")[0] in line
+
+
+@pytest.mark.parametrize(
+    ("name", "key"),
+    [
+        ("lbm", "val.videos"),
+        ("moge", "val.images"),
+        ("stereo", "val.pairs"),
+        ("pi3", "max_steps"),
+        ("mvdiff", "data.max_objects"),
+    ],
+)
+def test_none_is_null_on_the_command_line_but_wrong_in_a_file(name, key, tmp_path):
+    tiny = f"config={ROOT / name}/configs/tiny.yaml"
+    assert parse(name, tiny, f"{key}=None") == parse(name, tiny, f"{key}=null")
+    words = [f"{name}/train.py", tiny, f"workspace={tmp_path}/run"]
+    (line,) = script(*words, written(tmp_path, f"{key}: None"), code=2).splitlines()
+    assert line.startswith("error: ") and key in line
 
 
 def test_mvdiff_takes_a_number_of_layers_for_each_block():
