@@ -9,11 +9,17 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from runs import ROOT, script
+import torch
+from runs import ROOT, generated, script
+from safetensors import safe_open
+from safetensors.torch import load_file, save_file
 from test_lbm_convert_again import write_videos
 
+from common import config
 from common.images import write_image
 from common.sets.scenes import WAI
+from common.weights import fit_weights
+from lbm.dataset import open_data, training_data
 from lbm.readers import list_sequences
 from moge import plain
 from moge.readers import read_index
@@ -106,3 +112,70 @@ def test_a_scene_without_depth_names_its_file(tmp_path):
     file = tmp_path / "scene_meta.json"
     file.write_text(json.dumps({"camera_convention": "opencv", "frames": [frame]}))
     assert str(file) in error_of(WAI, tmp_path)
+
+
+@pytest.mark.parametrize("steps, unit, place", [(346, 5000, 0), (920 * 0.055 * 32, 1000, 1)])
+def test_moge_offers_the_unit_of_a_kinect_and_of_another_camera(steps, unit, place, frames):
+    """steps: focal length x baseline x subpixel steps, of a Kinect and of a RealSense D415."""
+    metres = np.geomspace(0.6, 4, 120 * 160).reshape(120, 160)
+    stored = np.round(unit * steps / np.round(steps / metres)).astype(np.uint16)
+    for name in ("0.png", "1.png"):
+        write_image(frames / "color" / name, np.zeros((120, 160, 3), np.uint8))
+        write_image(frames / "depth" / name, stored)
+    (frames / "intrinsics.txt").write_text("150 150 79.5 59.5")
+    command = "moge/tools/data.py", "convert", frames, frames.with_name("out")
+    offered = re.findall(r"--depth_scale (\d+)", script(*command, code=2))
+    assert offered == ["5000", "1000"]
+    median = re.search(r"median depth ([\d.]+)", script(*command, "--depth_scale", offered[place]))
+    assert float(median[1]) == pytest.approx(np.median(metres), rel=0.05)
+
+
+@pytest.mark.parametrize("fitting, is_advised", [(0, False), (9, False), (10, True), (300, True)])
+def test_init_allow_is_advised_only_if_a_hundredth_of_the_weights_fit(fitting, is_advised):
+    model = torch.nn.ParameterDict({"encoder": torch.zeros(fitting), "head": torch.zeros(5)})
+    weights = {"encoder": torch.ones(fitting), "head": torch.ones(1000 - fitting)}
+    error = error_of(fit_weights, model, weights, (), "a.pt", "init_allow")
+    assert "do not match" in error and ("init_allow" in error) == is_advised
+
+
+def test_moge_names_the_option_that_shrinks_the_network(tmp_path, monkeypatch):
+    attention = torch.nn.functional.scaled_dot_product_attention
+
+    def on_a_small_gpu(query, *more, **options):
+        if query.shape[-2] > 40:
+            raise torch.OutOfMemoryError("CUDA out of memory")
+        return attention(query, *more, **options)
+
+    monkeypatch.setattr(torch.nn.functional, "scaled_dot_product_attention", on_a_small_gpu)
+    small, weights = ROOT / "moge/small.safetensors", tmp_path / "model.safetensors"
+    sizes = json.loads(safe_open(small, "pt").metadata()["config"]) | {"num_tokens_range": [20, 60]}
+    save_file(load_file(small), weights, {"config": json.dumps(sizes)})
+    command = "moge/infer.py", "demo/cup.jpg", "--resize", 64, "--checkpoint", weights
+    command += "--out", tmp_path / "out"
+    assert "lower --resolution_level from 9" in script(*command, code=2)
+    script(*command, "--resolution_level", 0)
+
+
+@pytest.mark.expensive
+def test_pi3_s_evaluation_says_how_it_takes_a_key_of_training(tmp_path_factory, tmp_path):
+    options = "--scenes 1 --val_scenes 0 --frames 8 --fov 60 60 --size 120x160".split()
+    data = shutil.copytree(generated(tmp_path_factory, "pi3", *options), tmp_path / "data")
+    for path in data.glob("*/pose/*.txt"):
+        np.savetxt(path, np.linalg.inv(np.loadtxt(path)))
+    command = "pi3/eval.py", "--data", data, *"--checkpoint small --metrics pose --width 56".split()
+    error = script(*command, code=2)
+    assert "data.folder.poses=world_to_camera" in error and "data.folder.KEY as --KEY" in error
+    script(*command, "--poses", "world_to_camera")
+
+
+@pytest.mark.parametrize("has_own_clips", [False, True])
+def test_lbm_replays_the_folder_that_convert_writes(has_own_clips, tmp_path):
+    """Stored runs have replayed a folder's own clips, so these take priority."""
+    clips = ROOT / "tests/released/data/lbm/movi_f"
+    shutil.copytree(clips, tmp_path / "kubric")
+    if has_own_clips:
+        shutil.copytree(clips / "0000", tmp_path / "0000")
+    cfg = config.read(ROOT / "lbm/configs/default.yaml")
+    cfg.data.update(root=str(clips), frames=2, check=False, replay=0.5, replay_from=str(tmp_path))
+    replayed = training_data(open_data(cfg), cfg).replay
+    assert Path(replayed.root) == (tmp_path if has_own_clips else tmp_path / "kubric")

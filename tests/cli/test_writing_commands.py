@@ -251,6 +251,39 @@ SHARED = re.compile(
 )
 
 
+def names_like(name: str) -> set[str]:
+    """Names of a user's files: with a suffix, with another number, and in another folder."""
+    path = Path(name)
+    names = {path.with_stem(f"{path.stem}_mine").as_posix(), f"mine/{name}", f"val/{name}"}
+    names.add(name.replace("/", "_mine/", 1))
+    for number in re.finditer(r"\d+", name):
+        names.add(name[: number.start()] + "77".zfill(len(number[0])) + name[number.end() :])
+    return names
+
+
+def plant(out: Path, results: dict[str, bytes]) -> dict[str, bytes]:
+    """Adds files that are named like the results, and begin like them. No two are equal."""
+    planted = {"notes.md": b"stays"}
+    for result in one_of_each_kind(results):
+        for name in names_like(result) - results.keys():
+            # A point cloud for TensorBoard is replaced by tag, whose hash ends its name
+            if not (name.startswith("tb/") and name.split(".")[-2:] == result.split(".")[-2:]):
+                planted[name] = results[result] + f"the user's {name}".encode()
+    for name, content in planted.items():
+        stereo_trees.put(out / name, content)
+    return planted
+
+
+def assert_kept(planted: dict[str, bytes], out: Path, output: str) -> None:
+    """Each file is in its place but no part of the result, or set aside with a message."""
+    after = files_in(out)
+    kept = {(re.sub(r"\.set_aside/\d+/", "", name), content) for name, content in after.items()}
+    assert [name for name in planted if (name, planted[name]) not in kept] == [], output
+    assert not planted.keys() & recorded(out), output
+    assert planted.keys() <= after.keys() or ".set_aside" in output
+    assert "notes.md" in after
+
+
 @pytest.mark.expensive
 @pytest.mark.parametrize(
     "command", in_ci(FOLDERS + SLOW_FOLDERS, "--pan|--pub|make_tiny"), ids=label
@@ -278,10 +311,30 @@ def test_a_command_replaces_its_own_files_only(command, start, tmp_path, monkeyp
         assert files_in(out) == before
         (out / name).write_bytes(written[name])
     (out / name).write_bytes(b"the user's")
-    (out / "notes.md").write_text("stays")
+    planted = plant(out, written)
     code, output = start(command, "--overwrite", out=out)
     assert code in (0, 1) and (out / name).read_bytes() != b"the user's", output
-    assert (out / "notes.md").read_text() == "stays"
+    assert_kept(planted, out, output)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", FOLDERS, ids=label)
+def test_a_users_files_are_kept_with_or_without_a_record(command, start, tmp_path, monkeypatch):
+    monkeypatch.setattr(storage.Outputs, "release", lambda *_: None)  # as if `pack` was interrupted
+    first = tmp_path / "first"
+    assert start(command, out=first)[0] in (0, 1)
+    written = files_in(first)
+    (first / "shards.json").unlink(missing_ok=True)
+    for case, left_out in {"whole": [], "copied": [".written"], "foreign": ["*"]}.items():
+        out = shutil.copytree(first, tmp_path / case, ignore=shutil.ignore_patterns(*left_out))
+        planted = plant(out, written)
+        code, output = start(command, out=out)
+        assert_kept(planted, out, output)
+        if code == 2:
+            code, more = start(command, "--overwrite", out=out)
+            output += more
+            assert_kept(planted, out, output)
+        assert code in (0, 1), (case, output)
 
 
 def test_a_complete_packed_set_has_no_record(home):
@@ -373,7 +426,10 @@ def test_folders_of_a_released_version_are_written_again(system, version, start,
         code, output = start(shorter, **paths)
         assert code in (0, 1), output
         assert ("may have computed with other weights" in output) == (shorter != command), output
-    assert before <= files_in(paths["home"]).keys() and not list(tmp_path.rglob("files.json"))
+    assert before <= files_in(paths["home"]).keys()
+    lists = [path.relative_to(paths["home"]).as_posix() for path in tmp_path.rglob("files.json")]
+    assert all("/.set_aside/1/" in name for name in lists)
+    assert len(lists) == ((system, version) == ("pi3", "5285555"))
     scenes = {"stereo": 3, "moge": 3, "pi3": 1}.get(system, 0)
     assert len(list(tmp_path.glob("home/out/tb/events*"))) == scenes
 
@@ -645,6 +701,19 @@ def test_prepare_follows_the_originals_and_keeps_the_only_copy(start, tmp_path):
     for options in ("", "--quality 90 --overwrite"):
         assert start(f"{prepare} {options}")[0] == 0
         assert before.items() <= files_in(folder).items()
+
+
+def test_frames_that_prepare_did_not_write_are_set_aside_with_their_clip(start, tmp_path):
+    from lbm.readers import load_frames
+
+    write_clip(tmp_path / "clip", 2)
+    command = "lbm/tools/data.py convert clip out --frames 2"
+    start(command)
+    folder = tmp_path / "out/kubric/clip_0000"
+    np.save(folder / "frames.npy", np.full((2, 32, 48, 3), 7, np.uint8))
+    assert start(command, "--overwrite")[0] in (0, 1)
+    assert np.array_equal(load_frames(folder, 2)[1], read_image(tmp_path / "clip/frames/1.png"))
+    assert np.load(tmp_path / "out/kubric/.set_aside/1/clip_0000/frames.npy").mean() == 7
 
 
 def test_a_curated_index_stays(start, home, tmp_path):

@@ -5,13 +5,16 @@ command to that rule.
 import errno
 import os
 import shutil
+import time
 from contextlib import suppress
 from pathlib import Path
 
+import numpy as np
 import pytest
 import runs
 import torch
 
+from common.draw import write_points
 from common.files.outputs import InTheWay, Item, Outputs, check_file, replacing
 
 ITEM = Item("a", ["a.txt", "maps/a.txt"])
@@ -274,3 +277,126 @@ def test_an_error_names_the_earlier_results_once_whatever_it_says(tmp_path):
         raise ValueError("the frames are from an earlier run")
     said = f"the frames are from an earlier run; the results in {tmp_path} are from an earlier run"
     assert outputs.with_earlier(ITEM, str(caught.value)) == said
+
+
+# ------------------------------------------------------------------------------ set aside
+
+MAPS = Item("maps", patterns=["maps/*.txt"])
+USERS = "the user's"
+
+
+def write_maps(way, folder, *numbers, item=MAPS, **options) -> str:
+    """Writes maps/NUMBER.txt through one of the context managers. Returns the messages."""
+    lines = []
+    with getattr(Outputs(folder, "test", say=lines.append, **options), way)(item) as place:
+        for number in numbers:
+            put((place or folder) / f"maps/{number}.txt", "result")
+    return "\n".join(lines)
+
+
+every_way = pytest.mark.parametrize("way", ["staging", "converting", "writing"])
+
+
+@every_way
+def test_overwrite_sets_aside_what_no_new_file_replaces(way, tmp_path):
+    for count in "12":
+        put(tmp_path / "maps/7.txt", f"the user's {count}")
+        said = write_maps(way, tmp_path, 0, overwrite=True)
+        assert f"1 file of unknown origin to {tmp_path / '.set_aside' / count}: maps/7.txt" in said
+    aside = {f".set_aside/{count}/maps/7.txt": f"the user's {count}" for count in "12"}
+    assert content(tmp_path) == {"maps/0.txt": "result", **aside}
+
+
+@every_way
+@pytest.mark.parametrize("overwrite", [False, True])
+def test_own_stale_files_are_deleted(way, overwrite, tmp_path):
+    write_maps(way, tmp_path, 0, 1)
+    write_maps(way, tmp_path, 0, overwrite=overwrite)
+    assert content(tmp_path) == {"maps/0.txt": "result"} and not (tmp_path / ".set_aside").exists()
+
+
+@pytest.mark.parametrize(
+    "count, others", [(1, ""), (2, "1 other such file"), (4, "3 other such files")]
+)
+def test_the_refusal_counts_the_other_files_of_the_user(count, others, tmp_path):
+    write_maps("staging", tmp_path, 8, 9)
+    for number in range(count):
+        put(tmp_path / f"maps/{number}.txt")
+    with pytest.raises(InTheWay, match=r"0\.txt was not written") as caught:
+        write_maps("staging", tmp_path, 0)
+    more = others and f"; at least {others} would be replaced too, or moved to .set_aside/"
+    assert str(caught.value).endswith(f"replace it with --overwrite{more}")
+
+
+@every_way
+def test_a_users_files_behind_a_link_stay_where_they_are(way, tmp_path):
+    original = put(tmp_path / "originals/7.txt")
+    (tmp_path / "out").mkdir()
+    (tmp_path / "out/maps").symlink_to(original.parent)
+    with pytest.raises(InTheWay, match=r"out.maps is a link.*maps/7\.txt.*remove the link"):
+        write_maps(way, tmp_path / "out", 0, overwrite=True)
+    assert content(original.parent) == {"7.txt": USERS} and (tmp_path / "out/maps").is_symlink()
+
+    original.unlink()
+    for numbers in ([0, 1], [0]):
+        write_maps(way, tmp_path / "out", *numbers, overwrite=True)
+    assert content(original.parent) == {"0.txt": "result"}
+
+
+@every_way
+def test_a_copy_without_its_record_keeps_what_only_looks_like_a_result(way, tmp_path):
+    put(tmp_path / "maps/0_retouched.txt")
+    item = MAPS._replace(unrecorded=lambda: ["maps/0_retouched.txt"])
+    write_maps(way, tmp_path, 0, item=item)
+    assert content(tmp_path) == {"maps/0.txt": "result", ".set_aside/1/maps/0_retouched.txt": USERS}
+
+
+def test_a_killed_conversion_claims_no_file_that_is_older_than_it(tmp_path):
+    out = tmp_path / "killed"
+    with Outputs(tmp_path / "running", "test").converting(MAPS) as place:
+        put(place / "maps/1.txt", "half")
+        shutil.copytree(place, out)  # as a kill leaves it
+    yesterday = time.time() - 86400
+    os.utime(put(out / "maps/7.txt"), (yesterday, yesterday))
+    with pytest.raises(InTheWay, match=r"7\.txt was not written"):
+        write_maps("converting", out, 0)
+    write_maps("converting", out, 0, overwrite=True)
+    assert content(out) == {"maps/0.txt": "result", ".set_aside/1/maps/7.txt": USERS}
+
+
+def test_another_programs_event_file_is_set_aside(tmp_path, capsys):
+    from torch.utils.tensorboard import SummaryWriter
+
+    with SummaryWriter(tmp_path) as board:
+        board.add_mesh("true_scene", torch.ones(1, 9, 3))
+        board.add_scalar("loss", 1, 5)
+    (log,) = tmp_path.iterdir()
+    before = log.read_bytes()
+    for _ in range(2):
+        write_points(tmp_path, {"scene": (np.eye(3), np.eye(3, dtype=np.uint8), [np.eye(4)])})
+    aside = {path.name: path.read_bytes() for path in tmp_path.glob(".set_aside/*/*")}
+    assert aside == {log.name: before} and ".set_aside" in capsys.readouterr().out
+    assert [path.suffix for path in tmp_path.glob("events.*")] == [".points"]
+
+
+@pytest.mark.parametrize("origin", ["", "weights"])
+def test_a_users_file_does_not_pass_for_an_optional_result(origin, tmp_path):
+    item = Item("a", ["a.txt"], ["*.ply"], origins={"mesh.ply": origin})
+    put(tmp_path / "mesh.ply")
+    write(tmp_path, item, overwrite=True)
+    assert content(tmp_path) == {"a.txt": "result", ".set_aside/1/mesh.ply": USERS}
+
+
+def test_an_optional_result_that_is_not_asked_for_leaves_a_users_file_alone(tmp_path):
+    put(tmp_path / "mesh.ply")
+    for origin in ("weights", "other weights"):
+        write(tmp_path, Item("a", ["a.txt"], origins={"mesh.ply": origin}), overwrite=True)
+    assert content(tmp_path) == {"a.txt": "result", "mesh.ply": USERS}
+
+
+def test_writing_that_fails_keeps_the_file_that_it_was_to_replace(tmp_path):
+    put(tmp_path / "a.txt")
+    with pytest.raises(ValueError, match="no frames"):
+        with Outputs(tmp_path, "test", overwrite=True).writing(ITEM):
+            raise ValueError("no frames")
+    assert content(tmp_path) == {".set_aside/1/a.txt": USERS}

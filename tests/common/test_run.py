@@ -3,8 +3,10 @@ the trainer of trivial.py; then what the five real ones add to it.
 """
 
 import json
+import os
 import shutil
 import time
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -203,8 +205,20 @@ def test_without_the_optimizers_the_error_names_a_way_to_train_on(train):
     train()
     for path in Path("run/checkpoint").glob("*_optimizer.pt"):
         path.unlink()
-    assert "set init=run and another workspace" in train(epochs=3).refusal
-    assert train(init="run", workspace="more").first_weight == weight_in("run")
+    last = "run/checkpoint/00000008.pt"
+    assert f"set init={last} and another workspace" in train(epochs=3).refusal
+    assert train(init=last, workspace="more").first_weight == weight_in("run:8") != weight_in("run")
+
+
+def test_only_readable_weights_are_offered_for_training_on(train):
+    train()
+    for path in Path("run/checkpoint").glob("*_optimizer.pt"):
+        path.unlink()
+    for damaged, offered in pairwise(["00000008", "00000006", "00000004", "best"]):
+        os.truncate(f"run/checkpoint/{damaged}.pt", 100)
+        assert f"set init=run/checkpoint/{offered}.pt and" in train(epochs=3).refusal
+    os.truncate("run/checkpoint/best.pt", 100)
+    assert "incomplete: set checkpoint=none to start over" in train(epochs=3).refusal
 
 
 @pytest.mark.parametrize(

@@ -225,6 +225,30 @@ def test_a_parser_names_its_program(arguments, monkeypatch):
     assert parser.prog == "python -m trainers3d.lbm.infer"
 
 
+@pytest.mark.parametrize("quote", "'\"")
+def test_a_command_that_is_put_together_from_words_names_a_module(quote, monkeypatch):
+    monkeypatch.setattr("setuptools.setup", lambda **_: None)
+    installed = runpy.run_path(str(ROOT / "setup.py"))["installed"]
+    words = "'python', 'pi3/tools/data.py', 'check'".replace("'", quote)
+    text = installed(words, "trainers3d.pi3.tools.data")
+    assert eval(text) == ("python", "-m", "trainers3d.pi3.tools.data", "check")
+
+
+MISSING_DATA = """
+import sys
+sys.path.insert(0, ".")
+from third_party.common.runtime.errors import Failure, tell
+tell(Failure("data/tiny/lbm is missing"))
+"""
+
+
+def test_a_copied_folder_names_its_own_synth(tmp_path):
+    ignore = shutil.ignore_patterns("__pycache__")
+    shutil.copytree(ROOT / "common", tmp_path / "third_party/common", ignore=ignore)
+    output = run("-c", MISSING_DATA, cwd=tmp_path)
+    assert "generate it with: python -m third_party.synth lbm data/tiny/lbm" in output
+
+
 # Python 3.15 takes a module's package from __spec__ alone, and not from __package__
 NEXT_PYTHON = """
 import builtins, importlib._bootstrap, runpy, sys
