@@ -40,7 +40,10 @@ def stamp(out: Path, kind: str, args: Namespace, names: str, more: dict, **later
 
     later: settings that earlier versions did not note.
     """
-    refuse_url(out)
+    try:
+        refuse_url(out)
+    except OSError as error:
+        raise SystemExit(f"error: {error}") from None
     path = out / "synth.json"
     options = {name: getattr(args, name) for name in names.split()}
     settings = {"kind": kind, **options, **more, "renderer": RENDERER, **later}

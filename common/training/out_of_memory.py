@@ -19,7 +19,7 @@ def for_step(cfg: Config) -> str:
     if cfg.batch_size > 1:
         remedies.append(f"a batch_size below {cfg.batch_size} with more accumulation")
     if cfg.get("amp") in (False, "off"):
-        remedies.append("amp=fp16")
+        remedies.append("amp=bf16" if "parallel" in cfg else "amp=fp16")  # FSDP refuses fp16
     sizes = [key for key in _SIZES if find(cfg, key) not in (MISSING, None)]
     remedies += [f"smaller samples ({key})" for key in sizes[:1]]
     return f"Out of memory in training: try {', then '.join(remedies[:3])} (docs/planning.md)"

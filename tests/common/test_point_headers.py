@@ -95,6 +95,8 @@ NO_HEADERS = {
     "inside the data": "0,60.5,40\n# x,y,frame\n2,30,70\n",
     "above a header": "Points\n# x,y,frame\ny,frame,x\n40,0,60.5\n70,2,30\n",
     "below a header": "y,frame,x\n# x,y,frame\n40,0,60.5\n70,2,30\n",
+    "below a longer header": "Clip 3\nframe,x,y,note\n# x y frame\n0,60.5,40\n2,30,70\n",
+    "prose in capitals": "Points\n# X Y Position Per Frame\n0,60.5,40\n2,30,70\n",
     "above a later comment": "Points\n# x,y,frame\n# y,frame,x\n40,0,60.5\n70,2,30\n",
 }
 
@@ -131,6 +133,15 @@ def test_a_camera_is_read_by_its_commented_header(kind, tmp_path):
         header, row = (it.replace(" ", separator) for it in ("cx cy fx fy", "320 240.5 500 501"))
         path.write_text(f"{above}# {header}\n{below}{row}\n")
         assert read_intrinsics(path).tolist() == [[500, 0, 320], [0, 501, 240.5], [0, 0, 1]]
+
+
+@pytest.mark.parametrize(
+    "header", ["Camera\ncx cy fx fy", "## CX CY FX FY", "# columns: cx cy fx fy (px)"]
+)
+def test_other_spellings_of_a_cameras_header(header, tmp_path):
+    path = tmp_path / "intrinsics.txt"
+    path.write_text(f"{header}\n320 240.5 500 501\n")
+    assert read_intrinsics(path).tolist() == [[500, 0, 320], [0, 501, 240.5], [0, 0, 1]]
 
 
 def test_the_header_of_a_camera_wins_over_a_comment(tmp_path):

@@ -143,3 +143,12 @@ def test_renderings_are_kept_if_a_texture_is_lost(textures, file):
     file.with_name(next(it for it in IMAGES if it.encode() in sample.content)).unlink()
     assert "sheet.ply has lost a texture, so its renderings are kept" in render(file)
     assert front_of(file).read_bytes() == expected
+
+
+def test_a_mesh_without_a_finite_face_is_refused(file):
+    axes = "".join(f"property float {axis}\n" for axis in "xyz")
+    faces = "element face 1\nproperty list uchar int vertex_indices\n"
+    header = f"ply\nformat ascii 1.0\nelement vertex 3\n{axes}{faces}end_header\n"
+    file.write_text(f"{header}nan 0 0\n1 0 0\n0 1 0\n3 0 1 2\n")
+    with pytest.raises(ValueError, match="sheet.ply: no face has finite vertices"):
+        meshes.read_mesh(file)

@@ -99,6 +99,7 @@ STEPS = [
     ("pi3 checkpointing=false", 2, [CHECKPOINTING, BLOCKS, HEADS]),
     ("pi3 num_dec_blk_to_checkpoint=30", 1, ["num_dec_blk_to_checkpoint=36", HEADS, batch(64)]),
     (f"{LEAN_PI3} {FSDP}", 2, [batch(64), smaller("data.resolution")]),
+    (f"{LEAN_PI3} {FSDP} amp=off", 2, [batch(64), "amp=bf16", smaller("data.resolution")]),
     (f"{LEAN_PI3} {FP16} data.resolution=null", 2, [batch(64), smaller("data.pixel_count_range")]),
 ]
 
