@@ -400,3 +400,38 @@ def test_writing_that_fails_keeps_the_file_that_it_was_to_replace(tmp_path):
         with Outputs(tmp_path, "test", overwrite=True).writing(ITEM):
             raise ValueError("no frames")
     assert content(tmp_path) == {".set_aside/1/a.txt": USERS}
+
+
+def test_earlier_files_may_be_deleted_while_the_new_ones_are_written(tmp_path):
+    write_maps("staging", tmp_path, 0, 1)
+    with Outputs(tmp_path, "test", overwrite=True).staging(MAPS) as stage:
+        put(stage / "maps/0.txt", "new")
+        shutil.rmtree(tmp_path / "maps")
+    assert content(tmp_path) == {"maps/0.txt": "new"}
+
+
+@pytest.mark.parametrize("way", ["writing", "staging"])
+def test_a_file_that_was_set_aside_is_never_recorded(way, tmp_path, monkeypatch):
+    """Otherwise the rerun after a kill would delete it, once the user has moved it back."""
+    put(tmp_path / "maps/7.txt")
+    recorded = set()
+    write_record = Outputs._write
+
+    def note(self, item, files, *arguments):
+        recorded.update(files)
+        write_record(self, item, files, *arguments)
+
+    monkeypatch.setattr(Outputs, "_write", note)
+    write_maps(way, tmp_path, 0, overwrite=True)
+    assert recorded == {"maps/0.txt"}
+
+
+def test_files_without_a_record_do_not_count_as_free_space(tmp_path, monkeypatch):
+    write_maps("staging", tmp_path, 0)
+    item = MAPS._replace(unrecorded=lambda: ["maps/0.txt"])
+    usage = shutil.disk_usage(tmp_path)._replace(free=0)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
+    Outputs(tmp_path, "test").check_space([], 1, 1, "use fewer", [item])
+    shutil.rmtree(tmp_path / ".written")
+    with pytest.raises(OSError, match="use fewer"):
+        Outputs(tmp_path, "test").check_space([], 1, 1, "use fewer", [item])
