@@ -9,17 +9,23 @@ _SIZES += ("data.pixel_count_range", "data.area_range")
 _VALIDATION = ("batch_size", "image_num", "resolution", "memory_size")  # keys of `val`
 
 
+def for_run(cfg: Config) -> str:
+    """Returns the advice for the run's main work. With `validation`, lbm does not train."""
+    return for_validation(cfg) if cfg.get("validation") else for_step(cfg)
+
+
 def for_step(cfg: Config) -> str:
     """Returns a line with the first three remedies that the run does not use yet."""
+    is_pi3 = "num_dec_blk_to_checkpoint" in cfg
     remedies = []
     if cfg.get("checkpointing") not in (True, "on", "features"):
         graphs = " with cuda_graphs=false" if cfg.get("cuda_graphs") else ""
         remedies.append(f"checkpointing=true{graphs}")
-    remedies += _for_pi3(cfg) if "parallel" in cfg else []
-    if cfg.batch_size > 1:
+    remedies += _for_pi3(cfg) if is_pi3 else []
+    if cfg.batch_size > (cfg.data.image_num_range[0] if is_pi3 else 1):
         remedies.append(f"a batch_size below {cfg.batch_size} with more accumulation")
     if cfg.get("amp") in (False, "off"):
-        remedies.append("amp=bf16" if "parallel" in cfg else "amp=fp16")  # FSDP refuses fp16
+        remedies.append("amp=bf16" if is_pi3 else "amp=fp16")  # FSDP refuses fp16
     sizes = [key for key in _SIZES if find(cfg, key) not in (MISSING, None)]
     remedies += [f"smaller samples ({key})" for key in sizes[:1]]
     return f"Out of memory in training: try {', then '.join(remedies[:3])} (docs/planning.md)"
@@ -28,9 +34,10 @@ def for_step(cfg: Config) -> str:
 def _for_pi3(cfg: Config) -> list[str]:
     remedies = []
     recomputed = cfg.num_dec_blk_to_checkpoint  # if set, it overrides the other option
-    if recomputed is None and cfg.model.num_dec_blk_not_to_checkpoint != 0:
+    trains_decoder = not (cfg.model.train_conf and cfg.conf_freeze)
+    if trains_decoder and recomputed is None and cfg.model.num_dec_blk_not_to_checkpoint != 0:
         remedies.append("model.num_dec_blk_not_to_checkpoint=0")
-    if recomputed is not None and recomputed < cfg.model.dec_depth:
+    if trains_decoder and recomputed is not None and recomputed < cfg.model.dec_depth:
         remedies.append(f"num_dec_blk_to_checkpoint={cfg.model.dec_depth}")
     if not cfg.model.checkpoint_heads:
         remedies.append("model.checkpoint_heads=true")
@@ -45,4 +52,6 @@ def for_validation(cfg: Config) -> str:
     keys = [f"val.{key}" for key in _VALIDATION if key in cfg.val]
     if keys:
         remedy = f"a smaller {' or '.join(keys)}"
-    return f"Out of memory in validation: try {remedy}, or turn it off with --val off"
+    if not cfg.get("validation"):
+        remedy += ", or turn it off with --val off"
+    return f"Out of memory in validation: try {remedy}"

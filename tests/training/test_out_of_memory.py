@@ -59,7 +59,7 @@ def test_the_error_gains_one_last_line(in_training, tmp_path, tmp_path_factory, 
     with register_module_forward_pre_hook(fail), pytest.raises(torch.OutOfMemoryError) as raised:
         runs.script(*words)
 
-    advice = line_of(BLOCKS, HEADS, batch(2))
+    advice = line_of(BLOCKS, HEADS, "amp=bf16")  # no smaller batch: a sample needs both images
     if not in_training:
         remedies = "a smaller val.image_num or val.resolution, or turn it off with --val off"
         advice = f"Out of memory in validation: try {remedies}"
@@ -95,6 +95,7 @@ STEPS = [
     ("mvdiff", 1, [batch(32), smaller("data.resolution")]),
     ("mvdiff checkpointing=false amp=off", 1, [CHECKPOINTING, batch(32), FP16]),
     ("pi3", 1, [BLOCKS, HEADS, batch(64)]),
+    ("pi3 model.train_conf=true", 1, [HEADS, batch(64), smaller("data.resolution")]),
     ("pi3", 2, [BLOCKS, HEADS, FSDP]),
     ("pi3 checkpointing=false", 2, [CHECKPOINTING, BLOCKS, HEADS]),
     ("pi3 num_dec_blk_to_checkpoint=30", 1, ["num_dec_blk_to_checkpoint=36", HEADS, batch(64)]),
@@ -157,3 +158,13 @@ def test_a_validation_gets_its_own_options(system, remedy, monkeypatch):
         return any(map(val.get, ("root", "datasets", "objects")))
 
     assert has_sets(cfg.val) and not has_sets(parse(f"{command} --val off").val)
+
+
+def test_a_users_own_option_and_a_run_that_only_validates():
+    cfg = parse("lbm batch_size=1")
+    cfg["parallel"] = "ddp"
+    assert out_of_memory.for_run(cfg) == line_of(CHECKPOINTING, smaller("data.frames"))
+    cfg["validation"] = True
+    assert (
+        out_of_memory.for_run(cfg) == "Out of memory in validation: try a smaller val.memory_size"
+    )
