@@ -150,5 +150,5 @@ def test_a_mesh_without_a_finite_face_is_refused(file):
     faces = "element face 1\nproperty list uchar int vertex_indices\n"
     header = f"ply\nformat ascii 1.0\nelement vertex 3\n{axes}{faces}end_header\n"
     file.write_text(f"{header}nan 0 0\n1 0 0\n0 1 0\n3 0 1 2\n")
-    with pytest.raises(ValueError, match="sheet.ply: no face has finite vertices"):
+    with pytest.raises(ValueError, match=r"sheet\.ply: no face has finite vertices"):
         meshes.read_mesh(file)
