@@ -300,7 +300,7 @@ def test_pi3_names_and_excludes_a_bad_sequence_and_stops_for_a_bad_set(tmp_path)
     )
     section = {"root": root, "exclude": listed(pi3_tools, root, "--samples", 1)}
     assert open_split("folder", section, "train").sequences == [root / "s0"]
-    with pytest.raises(ValueError, match=r"set data.folder.poses=world_to_camera \(--no_check"):
+    with pytest.raises(ValueError, match=r"poses=world_to_camera \(eval.py takes .* --no_check"):
         call(pi3_eval.main, "--data", root / "s1")
 
 
