@@ -40,7 +40,13 @@ def test_data(words, tmp_path_factory, tmp_path):
     options = "--scenes 1 --val_scenes 0 --size 96x128".split()
     shutil.copytree(generated(tmp_path_factory, "stereo", *options), tmp_path / "stereo_few")
     row = last_row(run("bench/data.py", "stereo", "--folder", tmp_path, *words))
-    assert row[0] == "stereo" and float(row[-2]) > 0 and float(row[-1]) > 0
+    assert row[0] == "stereo" and float(row[-2]) > 0
+    if "--cores" in words:  # a fast processor needs 0.0 cores for such small images
+        samples, step, milliseconds, cores = map(float, row[-4:])
+        expected = samples * milliseconds / 1000 / step
+        assert cores == pytest.approx(expected, rel=0.05, abs=0.06)  # all cells are rounded
+    else:
+        assert float(row[-1]) > 0
 
 
 @pytest.mark.slow
