@@ -225,7 +225,7 @@ def loading_mvdiff(call, **_):
 def generating(call, *keys, **_):
     model = import_module("mvdiff.weights").load_model("small", "cpu")
     rgba = np.pad(np.full((16, 16, 4), 255, np.uint8), [(8, 8), (8, 8), (0, 0)])
-    out = eval(call.replace("20", "2"), {"model": model, "rgba": rgba})
+    out = eval(call.replace("20", "2"), {"model": model, "rgba": rgba, "torch": torch})
     for views in (out[eval(key)] for key in keys[:2]):
         assert views.dtype == np.uint8 and views.shape == (6, *[views.shape[1]] * 2, 3)
 
