@@ -1,5 +1,0 @@
-import sys
-
-from .resume import backups
-
-sys.modules[__name__] = backups

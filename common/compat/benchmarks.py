@@ -1,5 +1,0 @@
-import sys
-
-from .scoring import benchmarks
-
-sys.modules[__name__] = benchmarks

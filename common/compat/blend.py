@@ -1,5 +1,0 @@
-import sys
-
-from . import validation
-
-sys.modules[__name__] = validation

@@ -1,5 +1,0 @@
-import sys
-
-from .resume import decision
-
-sys.modules[__name__] = decision

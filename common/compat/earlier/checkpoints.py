@@ -1,5 +1,0 @@
-import sys
-
-from ..resume import migrate
-
-sys.modules[__name__] = migrate

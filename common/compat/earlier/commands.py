@@ -1,5 +1,0 @@
-import sys
-
-from .. import config
-
-sys.modules[__name__] = config

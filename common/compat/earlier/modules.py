@@ -1,4 +1,0 @@
-from ..vendored import *
-import re
-
-IMPORT = re.compile(rb"^(\s*from )(?=common\b)", re.MULTILINE)

@@ -1,5 +1,0 @@
-import sys
-
-from .sets import dataloader
-
-sys.modules[__name__] = dataloader

@@ -1,5 +1,0 @@
-import sys
-
-from .runtime import errors
-
-sys.modules[__name__] = errors

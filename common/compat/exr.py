@@ -1,5 +1,0 @@
-import sys
-
-from .files import depth
-
-sys.modules[__name__] = depth

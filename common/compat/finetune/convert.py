@@ -1,5 +1,0 @@
-import sys
-
-from ..zoo import convert
-
-sys.modules[__name__] = convert

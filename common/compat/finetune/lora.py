@@ -1,5 +1,0 @@
-import sys
-
-from ..zoo import lora
-
-sys.modules[__name__] = lora

@@ -1,5 +1,0 @@
-import sys
-
-from .files import frames
-
-sys.modules[__name__] = frames

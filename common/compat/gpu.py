@@ -1,5 +1,0 @@
-import sys
-
-from .runtime import gpu
-
-sys.modules[__name__] = gpu

@@ -1,5 +1,0 @@
-import sys
-
-from . import state
-
-sys.modules[__name__] = state

@@ -1,5 +1,0 @@
-import sys
-
-from .options import hints
-
-sys.modules[__name__] = hints

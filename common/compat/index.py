@@ -1,5 +1,0 @@
-import sys
-
-from .files import index
-
-sys.modules[__name__] = index

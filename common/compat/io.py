@@ -1,5 +1,0 @@
-import sys
-
-from . import images
-
-sys.modules[__name__] = images

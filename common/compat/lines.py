@@ -1,5 +1,0 @@
-import sys
-
-from .files import lines
-
-sys.modules[__name__] = lines

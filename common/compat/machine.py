@@ -1,3 +1,0 @@
-from .dist import *
-from .runtime.gpu import *
-from .runtime.rendezvous import *

@@ -1,5 +1,0 @@
-import sys
-
-from .runtime import io_threads
-
-sys.modules[__name__] = io_threads

@@ -1,5 +1,0 @@
-import sys
-
-from .scoring import history
-
-sys.modules[__name__] = history

@@ -1,5 +1,0 @@
-import sys
-
-from .training import rank_check
-
-sys.modules[__name__] = rank_check

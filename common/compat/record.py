@@ -1,5 +1,0 @@
-import sys
-
-from .resume import record
-
-sys.modules[__name__] = record

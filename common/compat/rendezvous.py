@@ -1,5 +1,0 @@
-import sys
-
-from .runtime import rendezvous
-
-sys.modules[__name__] = rendezvous

@@ -1,5 +1,0 @@
-import sys
-
-from .training import replay
-
-sys.modules[__name__] = replay

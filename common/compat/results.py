@@ -1,5 +1,0 @@
-import sys
-
-from .files import results
-
-sys.modules[__name__] = results

@@ -1,5 +1,0 @@
-import sys
-
-from .files import rgbd
-
-sys.modules[__name__] = rgbd

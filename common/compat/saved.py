@@ -1,5 +1,0 @@
-import sys
-
-from .resume import saved
-
-sys.modules[__name__] = saved

@@ -1,5 +1,0 @@
-import sys
-
-from .options import presets
-
-sys.modules[__name__] = presets

@@ -1,5 +1,0 @@
-import sys
-
-from .options import settings
-
-sys.modules[__name__] = settings

@@ -1,5 +1,0 @@
-import sys
-
-from .files import shards
-
-sys.modules[__name__] = shards

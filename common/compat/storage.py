@@ -1,5 +1,0 @@
-import sys
-
-from .files import storage
-
-sys.modules[__name__] = storage

@@ -1,5 +1,0 @@
-import sys
-
-from .runtime import system
-
-sys.modules[__name__] = system

@@ -1,5 +1,0 @@
-import sys
-
-from .files import tables
-
-sys.modules[__name__] = tables

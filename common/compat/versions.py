@@ -1,5 +1,0 @@
-import sys
-
-from .runtime import versions
-
-sys.modules[__name__] = versions

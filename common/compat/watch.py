@@ -1,5 +1,0 @@
-import sys
-
-from .runtime import watch
-
-sys.modules[__name__] = watch

@@ -1,5 +1,0 @@
-import sys
-
-from . import depth
-
-sys.modules[__name__] = depth

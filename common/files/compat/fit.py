@@ -1,5 +1,0 @@
-import sys
-
-from ..sets import consistency
-
-sys.modules[__name__] = consistency

@@ -1,5 +1,0 @@
-import sys
-
-from ..sets import folders
-
-sys.modules[__name__] = folders

@@ -1,5 +1,0 @@
-import sys
-
-from ..zoo import hub
-
-sys.modules[__name__] = hub

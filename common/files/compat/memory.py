@@ -1,5 +1,0 @@
-import sys
-
-from .. import memory
-
-sys.modules[__name__] = memory

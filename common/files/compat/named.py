@@ -1,5 +1,0 @@
-import sys
-
-from .. import weights
-
-sys.modules[__name__] = weights

@@ -1,5 +1,0 @@
-import sys
-
-from ..sets import collage
-
-sys.modules[__name__] = collage

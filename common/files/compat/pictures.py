@@ -1,5 +1,0 @@
-import sys
-
-from .. import draw
-
-sys.modules[__name__] = draw

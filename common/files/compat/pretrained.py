@@ -1,5 +1,0 @@
-import sys
-
-from ..zoo import pretrained
-
-sys.modules[__name__] = pretrained

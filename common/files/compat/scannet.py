@@ -1,5 +1,0 @@
-import sys
-
-from ..sets import scannet
-
-sys.modules[__name__] = scannet

@@ -1,2 +1,0 @@
-from ..draw import *
-from .ply import *

@@ -1,5 +1,0 @@
-import sys
-
-from ..sets import scenes
-
-sys.modules[__name__] = scenes

@@ -1,3 +1,0 @@
-from .index import *
-from .storage import *
-from .packed import *

@@ -1,5 +1,0 @@
-import sys
-
-from .nets import backbone
-
-sys.modules[__name__] = backbone

@@ -1,5 +1,0 @@
-import sys
-
-from .formats import clips
-
-sys.modules[__name__] = clips

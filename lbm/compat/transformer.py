@@ -1,5 +1,0 @@
-import sys
-
-from .nets import transformer
-
-sys.modules[__name__] = transformer

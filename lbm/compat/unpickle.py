@@ -1,1 +1,0 @@
-from .readers import load_npy, load_pickle

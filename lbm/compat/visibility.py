@@ -1,5 +1,0 @@
-import sys
-
-from .training import visibility
-
-sys.modules[__name__] = visibility

@@ -1,5 +1,0 @@
-import sys
-
-from .nets import alignment
-
-sys.modules[__name__] = alignment

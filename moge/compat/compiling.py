@@ -1,5 +1,0 @@
-import sys
-
-from .training import compiling
-
-sys.modules[__name__] = compiling

@@ -1,5 +1,0 @@
-import sys
-
-from .formats import instances
-
-sys.modules[__name__] = instances

@@ -1,5 +1,0 @@
-import sys
-
-from . import readers
-
-sys.modules[__name__] = readers

@@ -1,5 +1,0 @@
-import sys
-
-from .training import loss_table
-
-sys.modules[__name__] = loss_table

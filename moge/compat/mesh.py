@@ -1,5 +1,0 @@
-import sys
-
-from .inference import mesh
-
-sys.modules[__name__] = mesh

@@ -1,5 +1,0 @@
-import sys
-
-from .formats import normals
-
-sys.modules[__name__] = normals

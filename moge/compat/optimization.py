@@ -1,2 +1,0 @@
-from common.optim import *
-from common.schedule import *

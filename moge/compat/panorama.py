@@ -1,5 +1,0 @@
-import sys
-
-from .nets import panorama
-
-sys.modules[__name__] = panorama

@@ -1,5 +1,0 @@
-import sys
-
-from .inference import results
-
-sys.modules[__name__] = results

@@ -1,5 +1,0 @@
-import sys
-
-from .inference import video
-
-sys.modules[__name__] = video

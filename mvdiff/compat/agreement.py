@@ -1,5 +1,0 @@
-import sys
-
-from .formats import agreement
-
-sys.modules[__name__] = agreement

@@ -1,5 +1,0 @@
-import sys
-
-from .formats import cache
-
-sys.modules[__name__] = cache

@@ -1,5 +1,0 @@
-import sys
-
-from .nets import camera
-
-sys.modules[__name__] = camera

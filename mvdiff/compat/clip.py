@@ -1,5 +1,0 @@
-import sys
-
-from .nets import clip
-
-sys.modules[__name__] = clip

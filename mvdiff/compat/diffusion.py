@@ -1,5 +1,0 @@
-import sys
-
-from .nets import diffusion
-
-sys.modules[__name__] = diffusion

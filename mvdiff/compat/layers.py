@@ -1,5 +1,0 @@
-import sys
-
-from .nets import blocks
-
-sys.modules[__name__] = blocks

@@ -1,5 +1,0 @@
-import sys
-
-from .inference import masks
-
-sys.modules[__name__] = masks

@@ -1,5 +1,0 @@
-import sys
-
-from .training import noise
-
-sys.modules[__name__] = noise

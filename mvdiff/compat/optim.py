@@ -1,2 +1,0 @@
-from common.optim import *
-from .train import SCHEDULES, lr_factor

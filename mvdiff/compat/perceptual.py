@@ -1,5 +1,0 @@
-import sys
-
-from .inference import perceptual
-
-sys.modules[__name__] = perceptual

@@ -1,5 +1,0 @@
-import sys
-
-from .nets import vae
-
-sys.modules[__name__] = vae

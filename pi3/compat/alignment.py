@@ -1,5 +1,0 @@
-import sys
-
-from . import metrics
-
-sys.modules[__name__] = metrics

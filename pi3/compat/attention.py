@@ -1,2 +1,0 @@
-from .nets.rope import *
-from .nets.blocks import *

@@ -1,5 +1,0 @@
-import sys
-
-from .inference import colmap
-
-sys.modules[__name__] = colmap

@@ -1,5 +1,0 @@
-import sys
-
-from .formats import epipolar
-
-sys.modules[__name__] = epipolar

@@ -1,2 +1,0 @@
-from .nets.edges import *
-from .nets.geometry import *

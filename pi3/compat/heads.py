@@ -1,5 +1,0 @@
-import sys
-
-from .nets import heads
-
-sys.modules[__name__] = heads

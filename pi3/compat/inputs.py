@@ -1,5 +1,0 @@
-import sys
-
-from .inference import inputs
-
-sys.modules[__name__] = inputs

@@ -1,5 +1,0 @@
-import sys
-
-from .inference import chunks
-
-sys.modules[__name__] = chunks

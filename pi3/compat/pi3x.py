@@ -1,2 +1,0 @@
-from .nets.conv_head import *
-from .model import Pi3X

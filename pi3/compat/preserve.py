@@ -1,5 +1,0 @@
-import sys
-
-from .training import preserve
-
-sys.modules[__name__] = preserve

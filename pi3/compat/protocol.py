@@ -1,5 +1,0 @@
-import sys
-
-from .formats import protocol
-
-sys.modules[__name__] = protocol

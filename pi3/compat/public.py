@@ -1,5 +1,0 @@
-import sys
-
-from .formats import public
-
-sys.modules[__name__] = public

@@ -1,5 +1,0 @@
-import sys
-
-from .inference import refine
-
-sys.modules[__name__] = refine

@@ -1,5 +1,0 @@
-import sys
-
-from .formats import sampling
-
-sys.modules[__name__] = sampling

@@ -1,5 +1,0 @@
-import sys
-
-from .inference import settings
-
-sys.modules[__name__] = settings

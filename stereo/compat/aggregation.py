@@ -1,5 +1,0 @@
-import sys
-
-from .nets import hourglass
-
-sys.modules[__name__] = hourglass

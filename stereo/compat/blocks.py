@@ -1,2 +1,0 @@
-from .nets.layers import *
-from .nets.recompute import *

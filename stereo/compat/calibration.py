@@ -1,5 +1,0 @@
-import sys
-
-from .formats import calibration
-
-sys.modules[__name__] = calibration

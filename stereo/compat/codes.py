@@ -1,5 +1,0 @@
-import sys
-
-from .formats import codes
-
-sys.modules[__name__] = codes

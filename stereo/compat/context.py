@@ -1,5 +1,0 @@
-import sys
-
-from .nets import context
-
-sys.modules[__name__] = context

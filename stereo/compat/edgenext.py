@@ -1,5 +1,0 @@
-import sys
-
-from .nets import edgenext
-
-sys.modules[__name__] = edgenext

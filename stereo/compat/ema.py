@@ -1,1 +1,0 @@
-from common.optim import make_ema, update_ema

@@ -1,5 +1,0 @@
-import sys
-
-from .nets import features
-
-sys.modules[__name__] = features

@@ -1,5 +1,0 @@
-import sys
-
-from .nets import gru
-
-sys.modules[__name__] = gru

@@ -1,5 +1,0 @@
-import sys
-
-from .inference import pseudo_labels
-
-sys.modules[__name__] = pseudo_labels

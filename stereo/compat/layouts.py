@@ -1,5 +1,0 @@
-import sys
-
-from .formats import layouts
-
-sys.modules[__name__] = layouts

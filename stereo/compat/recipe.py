@@ -1,5 +1,0 @@
-import sys
-
-from . import loss
-
-sys.modules[__name__] = loss

@@ -1,5 +1,0 @@
-import sys
-
-from common import schedule
-
-sys.modules[__name__] = schedule

@@ -1,5 +1,0 @@
-import sys
-
-from . import eval
-
-sys.modules[__name__] = eval

@@ -1,5 +1,0 @@
-import sys
-
-from . import augment
-
-sys.modules[__name__] = augment
