@@ -37,7 +37,9 @@ class Run:
         torch.nn.init.zeros_(self.model.weight)
         self.reference = reference
         self.log = Logger(folder)
-        self.log.start(cfg, self.model, 1, step, 100)
+        self.log.take_folder()
+        config.save(cfg, folder / "config.yaml")
+        self.log.begin(cfg, self.model, 1, step, 100)
         optimizer = torch.optim.SGD(self.model.parameters(), 0.1)
         state = new_state(cfg, self.model, optimizer, self.log)
         state.config = {"width": 1}
@@ -339,3 +341,19 @@ def test_scores_of_an_earlier_definition_are_computed_again(earlier, tmp_path):
     run = Redefined(tmp_path, 30, {})  # from now on, checking the best weights is enough
     run.at(40, 5.0)
     assert run.end()["scores"].keys() == {*errors, "40"} and ("own", 0) not in run.scored
+
+
+@pytest.mark.parametrize("factor", [0.1, 1])
+def test_scores_that_do_not_name_their_samples_are_compared_by_value(factor, tmp_path):
+    """Early versions stored no digest of the samples, and their metrics may have been others."""
+    run = Redefined(tmp_path, 0, {("error", 8): factor})
+    run.at(10, 8.0)
+    old = {key: value for key, value in run.end().items() if key not in ("scored_on", "format")}
+    (tmp_path / "progress.json").write_text(json.dumps(old))
+
+    run = Redefined(tmp_path, 10, {})
+    run.at(20, 9.0)
+    progress = run.end()
+    assert progress["scores"]["10"]["own"]["error"] == 2
+    assert progress["best"] == 20 and stored(tmp_path).weight == 9
+    assert any(tmp_path.glob("earlier_*/progress.json")) == (factor != 1)
