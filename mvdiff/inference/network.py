@@ -20,7 +20,7 @@ def add_network_options(add: Callable, names: str = NAMES) -> None:
     """Adds the model options of eval.py and infer.py."""
     count = config.number(int, 1)
     words = f"{names}. A folder with unet/ vae/ image_encoder/ scheduler/ works too"
-    add("--checkpoint", "--weights", default="base", help=words)
+    add("--checkpoint", default="base", help=words)
     add("--unet", help="load the UNet from another folder or checkpoint")
     add("--variant", help="ignored; .fp16 files are found automatically")
     add("--resolution", type=count, help="image size in pixels; default: as in training")

@@ -344,7 +344,7 @@ def test_check_of_a_class(file, tmp_path):
     assert [pair.name for pair in kept] == ["0", "2", "3"]
     assert (read_truth(kept[1]) == np.where(read_truth(kept[1]) > 10, 14, 5)).all()
     with pytest.raises(ValueError, match=r"Doubled\[.\]: .* not in pixels: divide by 2"):
-        StereoSet(f"{file}:Doubled").check(64)
+        StereoSet(f"{file}:Doubled").check()
 
 
 @pytest.mark.parametrize(
