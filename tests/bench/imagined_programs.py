@@ -173,11 +173,12 @@ def lbm() -> dict:
 
 def stereo() -> dict:
     """At the largest scale that the largest card allows."""
-    from stereo.eval import fitting_scale
+    from stereo.inference.network import fitting_scale
 
     found = {}
     base = load_model("base")
-    with imagined(), mock.patch("stereo.eval.free_memory", lambda _: GPUS["h200"].memory * 2**30):
+    free = GPUS["h200"].memory * 2**30
+    with imagined(), mock.patch("stereo.inference.network.free_memory", lambda _: free):
         image = empty(3, *PHOTO, dtype=torch.uint8)
         for name, model in {"base": base, "published": FoundationStereo()}.items():
             options = {"iters": 1, "scale": fitting_scale(model, PHOTO), "dtype": torch.bfloat16}

@@ -148,7 +148,7 @@ def validation_of(model: nn.Module) -> validation.Validation:
     """One that can score a file and blend once, within `stored_weights`."""
     made = object.__new__(validation.Validation)
     made.model = model
-    made.checkpoints = SimpleNamespace(folder=Path(), run=SimpleNamespace(first_format=9))
+    made.checkpoints = SimpleNamespace(folder=Path())
     made.progress = SimpleNamespace(allowed=1, scores={}, lost=lambda _: 2, forgets=lambda _: False)
     return made
 

@@ -60,7 +60,6 @@ FOLDERS = [
     f"moge/infer.py {{in}}/left/0.png {SMALL} --num_tokens 16 --panorama --out {{out}}",
     "moge/tools/data.py convert {data}/pi3 {out}",
     "moge/tools/data.py pack {data}/moge {out}",
-    "moge/tools/convert_rgbd.py {in}/train -o {out}",
     "moge/vis_data.py {data}/moge --ply -o {out}",
     f"moge/eval.py --data {{data}}/moge {SMALL} --num_tokens 16 --limit 1 --no_check"
     " --out {other}/a.json --pictures {out}",
@@ -109,8 +108,6 @@ WEIGHTS = [
     *(f"{name}/tools/convert.py -i {{read}} -o {{file}}" for name in list(SETS)[:4]),
     *(f"{name}/tools/convert.py -i {{read}} -o {{file}} --lora_only" for name in SETS),
 ]  # fmt: skip
-# Scripts of earlier versions, which call one of the above
-FORWARDING = ("dataset.py", "codec.py", "textures.py", "weights.py")
 
 
 def name_of(command: str) -> str:
@@ -136,7 +133,7 @@ def test_every_command_is_listed():
     found = set()
     for folder in (*SETS, "synth"):
         for path in (ROOT / folder).rglob("*.py"):
-            if '__name__ == "__main__"' in path.read_text() and path.name not in FORWARDING:
+            if '__name__ == "__main__"' in path.read_text():
                 script = path.relative_to(ROOT).as_posix()
                 has_commands = path.name in ("data.py", "__main__.py")
                 commands = set(surface.options_of(str(path))) - {""} if has_commands else set()
@@ -445,7 +442,6 @@ WRONG = {
     "mvdiff/infer.py": "--bg_color plaid",
     "lbm/tools/data.py convert": "--frames 99",
     "moge/tools/data.py convert": "--distance",
-    "moge/tools/convert_rgbd.py": "--intrinsics {in}/lbm.yaml",
     "pi3/tools/data.py convert": "--stride 99",
     "stereo/tools/data.py convert": "--codec pfm",
 }

@@ -15,7 +15,7 @@ from common.files import cached, packed, storage
 from common.files.cameras import read_camera
 from common.files.images import read_image
 from common.runtime import scope
-from common.sets import folders, rgbd, scenes, tartanair
+from common.sets import rgbd, scenes, tartanair
 from common.sets.user_set import UserSet
 from mvdiff.inference.masks import find_mask
 from pi3.formats import eth3d, nrgbd, re10k, tum
@@ -181,7 +181,6 @@ def omega(number: int, file: str) -> dict:
 
 
 PIXELS = np.zeros((4, 4, 3), np.uint8)
-CUT_OUT = np.dstack([PIXELS, 255 * np.eye(4, dtype=np.uint8)])
 OBJ = "v 0 0 0\nv 1 0 0\nv 0 1 0\nv 0 0 1\nf 1 2 3\n"
 # name: (the files of version n, which is 1 or 2; a function of their folder that should return n)
 CACHES = {
@@ -192,10 +191,6 @@ CACHES = {
     "calibration": (
         lambda n: {"K.txt": f"{n}00 0 32 0 100 24 0 0 1\n0.1"},
         lambda folder: calibration.read_camera(folder / "K.txt")["fx"] / 100,
-    ),
-    "cut-outs": (
-        lambda n: {"0.png": [PIXELS, CUT_OUT][n - 1]},
-        lambda folder: 1 + folders.has_cut_outs(folder),
     ),
     "unit": (
         lambda n: {"scene.json": json.dumps({"metric": n == 2})},

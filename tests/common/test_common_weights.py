@@ -74,16 +74,6 @@ def test_blends_of_earlier_runs_are_told_by_their_scores(tmp_path):
     assert "50% of the way" in describe(run)
 
 
-def test_former_names_of_the_best_weights(tmp_path):
-    folder = write_run(tmp_path / "run", LATER, {"step": 300}, 300) / "checkpoint"
-    for name in ("best_aj.pt", "best_delta.pt", "best_oa.pt", "best_loss.pt"):
-        assert find_weights(folder / name) == folder / "best.pt"
-    torch.save({"model": {"w": torch.ones(1)}}, folder / "best_aj.pt")
-    assert read_weights(folder / "best_aj.pt")[0]["w"] == 1  # an old file of that name
-    with pytest.raises(FileNotFoundError):
-        find_weights(tmp_path / "best_aj.pt")
-
-
 def test_a_step_and_files_are_named_as_given(tmp_path):
     run = write_run(tmp_path / "run", LATER, {"step": 300}, 300, 400)
     assert describe(f"{run}:400") == f"{run}, step 400"

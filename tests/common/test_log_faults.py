@@ -17,7 +17,10 @@ import numpy as np, torch
 from common import config
 from common.log import Logger
 log = Logger(sys.argv[1])
-log.start(config.Config({"batch_size": 1, "accumulation": 1}), torch.nn.Linear(2, 1), 1, 0, 30)
+cfg = config.Config({"batch_size": 1, "accumulation": 1})
+log.take_folder()
+config.save(cfg, log.folder / "config.yaml")
+log.begin(cfg, torch.nn.Linear(2, 1), 1, 0, 30)
 """
 FULL_DISK = """
 usual = resource.getrlimit(resource.RLIMIT_FSIZE)

@@ -4,7 +4,7 @@ from itertools import permutations, product
 
 import pytest
 
-from common.files.cameras import read_intrinsics
+from common.files.cameras import read_camera
 from common.files.tables import read_table
 from pi3.tools.captures import TRAJECTORY
 
@@ -132,7 +132,7 @@ def test_a_camera_is_read_by_its_commented_header(kind, tmp_path):
     for separator in " ,;\t":
         header, row = (it.replace(" ", separator) for it in ("cx cy fx fy", "320 240.5 500 501"))
         path.write_text(f"{above}# {header}\n{below}{row}\n")
-        assert read_intrinsics(path).tolist() == [[500, 0, 320], [0, 501, 240.5], [0, 0, 1]]
+        assert read_camera(path).K.tolist() == [[500, 0, 320], [0, 501, 240.5], [0, 0, 1]]
 
 
 @pytest.mark.parametrize(
@@ -141,10 +141,10 @@ def test_a_camera_is_read_by_its_commented_header(kind, tmp_path):
 def test_other_spellings_of_a_cameras_header(header, tmp_path):
     path = tmp_path / "intrinsics.txt"
     path.write_text(f"{header}\n320 240.5 500 501\n")
-    assert read_intrinsics(path).tolist() == [[500, 0, 320], [0, 501, 240.5], [0, 0, 1]]
+    assert read_camera(path).K.tolist() == [[500, 0, 320], [0, 501, 240.5], [0, 0, 1]]
 
 
 def test_the_header_of_a_camera_wins_over_a_comment(tmp_path):
     path = tmp_path / "intrinsics.txt"
     path.write_text("# cx cy fx fy\nfy fx cy cx\n501 500 240.5 320\n")
-    assert read_intrinsics(path).tolist() == [[500, 0, 320], [0, 501, 240.5], [0, 0, 1]]
+    assert read_camera(path).K.tolist() == [[500, 0, 320], [0, 501, 240.5], [0, 0, 1]]

@@ -243,14 +243,6 @@ def test_every_trainer_takes_a_copy_of_its_data_at_another_path(name, tmp_path, 
     assert not (tmp_path / "run" / "earlier_1").exists()
 
 
-def test_a_rank_of_a_released_version_is_named(monkeypatch):
-    """Those begin by gathering the step of their last checkpoint."""
-    monkeypatch.setattr(dist, "world_size", lambda: 3)
-    monkeypatch.setattr(dist, "gather", lambda value: [value, value, -1])
-    with pytest.raises(ValueError, match="rank 2 runs an earlier version than"):
-        rank_check.compare_commands(config.Config(), OptionKinds(), {})
-
-
 def test_ranks_that_agree_exchange_one_small_digest(monkeypatch):
     sent = []
     monkeypatch.setattr(dist, "world_size", lambda: 2)

@@ -114,6 +114,20 @@ def test_starting_over_keeps_the_earlier_run_whole(train):
     assert weight_in("run:8") == new.weights[8] != weight_in("run/earlier_1:8")
 
 
+def test_a_new_run_is_told_from_one_that_goes_on(train, monkeypatch):
+    """Its data are checked, whatever the folder holds."""
+    train(max_steps=2)
+    found = []
+    decide = Run.decide
+    noting = lambda run, *it: found.append(run.is_new) or decide(run, *it)
+    monkeypatch.setattr(Run, "decide", noting)
+    for which in ("latest", "run", "2"):
+        train(checkpoint=which, max_steps=3)
+    train(checkpoint="run", workspace="other", max_steps=4)
+    train(checkpoint="none", max_steps=1)
+    assert found == [False, False, False, True, True]
+
+
 @pytest.mark.expensive
 def test_the_command_that_started_over_resumes_after_others(train):
     train()

@@ -487,7 +487,6 @@ def magnifications(records: Records) -> np.ndarray:
     ("file", "sizes", "applied"),
     [
         ("default.yaml", [(320, 736)], {"stretch", "colours", "eraser", "shift"}),
-        ("paper.yaml", [(320, 736)], {"stretch", "colours", "eraser", "shift"}),
         ("mix.yaml", [(320, 736)], {"stretch", "colours", "eraser", "shift"}),
         ("sceneflow.yaml", [(320, 736)], set()),
         ("stereo_v1.json", [(384, 512), (480, 640)], {"stretch", "colours", "mirror"}),

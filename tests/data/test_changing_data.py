@@ -340,7 +340,7 @@ class Project:
         """(training samples, validation samples, output) of a launch, until its first save."""
         disk.tell_once.cache_clear()
         checkpoints = SimpleNamespace(folder=self.home / "checkpoint", after_next_save=[])
-        run = SimpleNamespace(is_new=False, first_format=7, class_mode=lambda: "varied")
+        run = SimpleNamespace(is_new=False, class_mode=lambda: "varied")
         run.log = SimpleNamespace(text=print, early_lines=[])
         run.checkpoints = checkpoints
         with redirect_stdout(io.StringIO()) as output:

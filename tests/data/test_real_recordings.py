@@ -10,7 +10,8 @@ from open_scenes import exr_bytes
 from stereo_trees import put
 from test_encoder_options import like_base
 
-from common.files.cameras import pinhole, read_intrinsics
+from common.files import cameras
+from common.files.cameras import pinhole
 from common.files.depth import in_metres, read_exr, read_stored
 from common.files.pairing import pair_with
 from common.images import write_image
@@ -98,7 +99,7 @@ def test_clock_names_are_paired_within_20_ms(rate, depth_rate, fewest, digits):
 @pytest.mark.parametrize("fy", [480, -480])
 def test_a_negative_focal_length_gets_a_warning(fy, tmp_path, capsys):
     np.savetxt(tmp_path / "K.txt", [[481.2, 0, 319.5], [0, fy, 239.5], [0, 0, 1]])
-    assert read_intrinsics(tmp_path / "K.txt")[1, 1] == 480
+    assert cameras.read_camera(tmp_path / "K.txt").K[1, 1] == 480
     assert capsys.readouterr().out.count("mirror that axis") == (fy < 0)
 
 

@@ -374,7 +374,7 @@ def test_lbm_names_and_excludes_a_bad_clip_and_never_refuses_a_published_set(tmp
     points = np.float32(tracks[..., ::-1] / (128, 96)).swapaxes(0, 1).copy()
     videos = {"pan": {"video": video, "points": points, "occluded": ~visible.T}}
     (tmp_path / "tapvid_davis.pkl").write_bytes(pickle.dumps(videos))
-    assert "WARNING" in lbm_eval.check(tmp_path, "davis", "--unchecked")
+    assert "WARNING" in lbm_eval.check(tmp_path, "davis", "--no_check")
 
 
 @pytest.mark.expensive

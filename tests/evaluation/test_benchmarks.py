@@ -32,6 +32,7 @@ from mvdiff import eval as mvdiff
 from mvdiff.inference.perceptual import load_lpips
 from stereo import eval as stereo
 from stereo.formats.codes import encode_pfm
+from stereo.inference import network
 
 COMMANDS = readme_commands(ROOT / "docs" / "benchmarks.md")
 
@@ -140,8 +141,7 @@ def test_lbm_says_whether_base_was_refined(words, refined, tmp_path, monkeypatch
     write_tapvid(tmp_path / "tapvid_davis.pkl")
     monkeypatch.setattr(lbm, "tracker", lambda *arguments: lbm.baselines.still)
     out = tmp_path / "scores.csv"
-    no_check = "--no_check" if refined else "--unchecked"  # its released name
-    assert call(lbm.main, "--data", tmp_path, no_check, "--out", out, *words) == 0
+    assert call(lbm.main, "--data", tmp_path, "--no_check", "--out", out, *words) == 0
     row = next(csv.DictReader(out.read_text().splitlines()))
     assert row["refined"] == str(refined)
     assert row.get("deviations") == ("incomplete download: 2 of 30 videos" if words else None)
@@ -194,9 +194,9 @@ def predict_constant(monkeypatch):
         assert (model.max_disp, iters, coarse_to_fine, scale) == (416, 32, False, 1)
         return np.full(left.shape[:2], 10, np.float32)
 
-    monkeypatch.setattr(stereo, "match", match)
+    monkeypatch.setattr(network, "match", match)
     monkeypatch.setattr(stereo, "check_pairs", forbidden)
-    monkeypatch.setattr(stereo, "free_memory", lambda device: 1)  # no reason to shrink
+    monkeypatch.setattr(network, "free_memory", lambda device: 1)  # no reason to shrink
 
 
 @pytest.mark.parametrize(
@@ -233,8 +233,8 @@ def test_stereo_with_all_pairs_other_sizes_or_no_masks(tmp_path, evaluate, monke
 
 def test_stereo_says_that_it_shrinks_and_refines(tmp_path, monkeypatch, capsys):
     write_middlebury(tmp_path / "s0", 100)
-    monkeypatch.setattr(stereo, "free_memory", lambda device: 1)
-    monkeypatch.setattr(stereo, "match", lambda model, left, *rest: np.ones(left.shape[:2], "f"))
+    monkeypatch.setattr(network, "free_memory", lambda device: 1)
+    monkeypatch.setattr(network, "match", lambda model, left, *rest: np.ones(left.shape[:2], "f"))
     monkeypatch.setattr(stereo.baselines, "refine", lambda left, right, disparity: disparity)
     assert call(stereo.main, "--data", tmp_path, "--no_check", "--out", tmp_path / "a.json") == 0
     screen = capsys.readouterr().out
@@ -290,7 +290,7 @@ def predict_scaled(monkeypatch, factors: dict[str, float]) -> list[dict]:
     monkeypatch.setattr(moge, "read_sample", read_sample)
     monkeypatch.setattr(moge, "predictor", predictor)
     monkeypatch.setattr(moge, "check_set", forbidden)
-    monkeypatch.setattr(moge, "load_model", lambda *arguments: None)
+    monkeypatch.setattr("moge.inference.network.load_model", lambda *arguments: None)
     return samples
 
 

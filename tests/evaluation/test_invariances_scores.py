@@ -32,6 +32,7 @@ from moge.inference.results import write_geometry
 from moge.nets.geometry import depth_to_points, smooth_normals
 from moge.readers import read_instance, write_instance
 from mvdiff.inference.results import write_views
+from mvdiff.metrics import foreground, mask_iou
 from pi3.inference.inputs import to_one_size
 from pi3.metrics import depth_errors
 from pi3.readers import find_reader
@@ -173,23 +174,20 @@ def test_pi3_scores_repeated_views_by_rotation_unless_published():
     assert then["auc@30"] == pytest.approx(200 / 3) and "without_baseline" not in then
 
 
-@pytest.mark.parametrize("first_format", [7, 6])
 @pytest.mark.slow
-def test_a_pi3_run_on_a_tripod_keeps_its_measure(first_format, tmp_path, monkeypatch):
+def test_a_pi3_run_on_a_tripod_keeps_its_measure(tmp_path):
     for name in ("one", "val/two"):
         folder = invariances.write_sequence(tmp_path / "data" / name, TRIPOD, 4)
         shutil.rmtree(folder / "depth")
     words = ["pi3/train.py", "--config", "pi3/configs/own.yaml", "--init", "small", "workers=0"]
     words += ["--data", tmp_path / "data", f"workspace={tmp_path / 'run'}", "data.check=false"]
     words += ["data.replay=0", "val.keep=off", "val.samples.folder=2", "batch_size=4"]
-    with monkeypatch.context() as patch:
-        patch.setattr("common.run.FORMAT", first_format)
-        runs.script(*words, "max_steps=1")
+    runs.script(*words, "max_steps=1")
     said = runs.script(*words, "max_steps=2")
     assert "re-evaluating" not in said and not re.search(r"\bnan\b", said)
     progress = json.loads((tmp_path / "run/progress.json").read_text())
     last, best = (progress["scores"][str(step)]["own"] for step in (2, progress["best"]))
-    assert (last["auc@30"] > 20) == ("trans_deg" not in last) == (first_format == 7)
+    assert last["auc@30"] > 20 and "trans_deg" not in last
     words = ["--checkpoint", tmp_path / "run", "--data", tmp_path / "data/val", "--no_check"]
     runs.script("pi3/eval.py", *words, "--metrics", "pose", "--out", tmp_path / "scores.json")
     table = json.loads((tmp_path / "scores.json").read_text())["table"]
@@ -343,7 +341,7 @@ def test_moge_results_give_the_points(name, tmp_path):
     mask = np.ones(depth.shape, bool)
     out = {"depth": depth, "points": points, "mask": mask, "intrinsics": normalised(frame)}
     out["normal"] = np.zeros_like(points)
-    args = Namespace(maps=True, ply=False)
+    args = Namespace(maps=True, ply=False, glb=False)
     line = write_geometry(tmp_path, frame.image, out, mask, args, "")
     assert ("WARNING" in line and "depth.npy" in line) == (name == "beyond_png")
     stored = read_instance(tmp_path)
@@ -365,7 +363,7 @@ def know_disparities(monkeypatch, change, shift=0.0):
         distance = lambda pair: np.abs(pair[0].image - left.astype(float)).mean()
         return min(pairs, key=distance)[2] + np.float32(shift)
 
-    monkeypatch.setattr(stereo.eval, "match", match)
+    monkeypatch.setattr("stereo.inference.network.match", match)
 
 
 @pytest.mark.expensive
@@ -445,7 +443,7 @@ def test_stereo_results_give_the_depth(name, tmp_path, monkeypatch, capsys):
 @pytest.mark.parametrize("format", one_of(["pfm", "npz", "png"], "png"))
 def test_stereo_negative_disparities_read_back_or_warn(format, tmp_path, monkeypatch, capsys):
     truth = np.tile(np.linspace(20, -20, 256, dtype=np.float32).round(), (192, 1))
-    monkeypatch.setattr(stereo.eval, "match", lambda *_: truth + 32)
+    monkeypatch.setattr("stereo.inference.network.match", lambda *_: truth + 32)
     data = invariances.write_pairs(tmp_path / "d", Change())
     screen = infer_stereo(capsys, data, tmp_path / "out", "--x_offset", 32, "--format", format)
     file = tmp_path / f"out/000.{format}"
@@ -587,13 +585,21 @@ def test_mvdiff_scores_the_truth_perfectly(score_mvdiff):
     for key in shown:
         assert scores[key] == pytest.approx(best.get(key, 1), abs=1e-4), key
     assert "reframe" not in screen
-    assert scores["iou_color"] < 0.8 and "the overlap metrics ignore" in screen
+    assert scores["unjudged"] > 0.2 and "the overlap metrics ignore" in screen
 
 
 @pytest.mark.expensive
 def test_mvdiff_overlaps_notice_a_mistake(score_mvdiff):
-    scores, _ = score_mvdiff(generate=lambda batch: batch["targets"].roll(5, -1) / 2 + 0.5)
-    assert scores["overlap_normal"] == pytest.approx(scores["iou_normal"], abs=0.03)
+    plain = []
+
+    def shifted(batch: dict) -> torch.Tensor:
+        images = batch["targets"].roll(5, -1) / 2 + 0.5
+        for normals, rgba in zip(images[:, 0], batch["rgba"][:, 0], strict=True):
+            plain.append(mask_iou(foreground(normals), rgba[..., 3] > 127).mean().item())
+        return images
+
+    scores, _ = score_mvdiff(generate=shifted)
+    assert scores["overlap_normal"] == pytest.approx(np.mean(plain), abs=0.03)
     assert scores["overlap_normal"] < 0.9
     with pytest.raises(ValueError, match="nothing could be evaluated"):
         score_mvdiff(generate=lambda batch: batch["targets"] * torch.nan)

@@ -11,7 +11,6 @@ from test_common_validation import Run
 
 from common import dist
 from common.export import OnnxFile
-from common.resume.record import FORMAT
 from common.runtime import gpu
 
 CPU, CUDA = "CPUExecutionProvider", "CUDAExecutionProvider"
@@ -89,12 +88,9 @@ def test_tf32_may_have_been_set_for_all_operations(owner):
         owner.fp32_precision = "none"
 
 
-@pytest.mark.parametrize(
-    "first_format, products, validates_in_tf32",
-    [(FORMAT, False, False), (7, True, False), (6, True, True)],
-)
-def test_only_the_steps_of_a_training_use_tf32(first_format, products, validates_in_tf32, tmp_path):
-    """So eval.py repeats a validation. Runs of earlier versions go on as they began."""
+@pytest.mark.parametrize("products", [False, True])
+def test_only_the_steps_of_a_training_use_tf32(products, tmp_path):
+    """So eval.py repeats a validation."""
     switches = lambda: (torch.backends.cuda.matmul.allow_tf32, torch.backends.cudnn.allow_tf32)
     seen = set()
 
@@ -103,13 +99,12 @@ def test_only_the_steps_of_a_training_use_tf32(first_format, products, validates
         return 1.0
 
     training = Run(tmp_path, reference=reference, allow_tf32=products)
-    training.checkpoints.run.first_format = first_format
     if not products:
         gpu.set_tf32(False, in_convolutions=True)
     training.validation.start(0, 10)
     training.at(10, 1.0)
     training.end()
-    assert seen == {(validates_in_tf32,) * 2} and switches() == (products, True)
+    assert seen == {(False, False)} and switches() == (products, True)
 
 
 # ------------------------------------------------------------------------------ ONNX

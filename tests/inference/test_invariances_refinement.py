@@ -209,7 +209,8 @@ def scored(folder, monkeypatch, name: str, out: dict, **options) -> dict[str, np
     """What eval.py makes of a network's output."""
     invariances.write_sequence(folder / "room", CHANGES[name], VIEWS)
     monkeypatch.setattr(scoring, "predict_scene", lambda *_: out)
-    args = Namespace(**{"width": 0, "conditions": None, "refine": True} | options)
+    usual = {"width": 0, "conditions": None, "benchmark": None, "focal_per_view": False}
+    args = Namespace(**usual | {"refine": True} | options)
     model = Namespace(pixel_limit=PIXELS)
     return scoring.find_scene(model, find_reader(folder), 0, [*range(VIEWS)], args, None)[0]
 

@@ -14,7 +14,7 @@ from lbm import baselines, infer
 from lbm.inference import reversed_video
 from lbm.inference.pseudo_labels import write_labels
 from lbm.inference.video import Backwards
-from lbm.tools.data import read_own
+from lbm.tools.data import _open_own
 from lbm.weights import load_model
 
 FRAMES = [read_image(path)[:96, :128] for path in sorted((ROOT / "demo/clip").iterdir())[:4]]
@@ -129,7 +129,7 @@ def test_labels_of_any_version_and_own_tracks_keep_their_meaning(tmp_path, capsy
     assert np.load(path)["tracks"][0, 0].tolist() == [2.5, 3.5]
 
     def first() -> list[float]:
-        return read_own(tmp_path)[1][0, 0].tolist()
+        return _open_own(tmp_path)[1][0, 0].tolist()
 
     assert first() == [3, 4] and not capsys.readouterr().out
     names = np.array(["000000.jpg", "000001.jpg"])
@@ -137,7 +137,7 @@ def test_labels_of_any_version_and_own_tracks_keep_their_meaning(tmp_path, capsy
     np.savez_compressed(path, **earlier)  # as 6f41629 wrote labels
     assert first() == [3, 4] and "earlier infer.py" in capsys.readouterr().out
     np.savez_compressed(path, **result, queries=QUERIES[:2], fps=25, frames=names)  # and results
-    assert first() == [3, 4] and np.array_equal(read_own(tmp_path)[3], visible)
+    assert first() == [3, 4] and np.array_equal(_open_own(tmp_path)[3], visible)
     np.savez_compressed(path, **earlier, pixel_center=0)
     assert first() == [3.5, 4.5]
     np.savez(path, **earlier)

@@ -95,7 +95,7 @@ def test_only_key_frames_without_known_get_a_warning(kind, tmp_path, capsys):
     visible = SHOWN & (TIMES < 4)[:, None] if kind == "long occlusion" else every(5)
     tracks = TRACKS if kind == "with positions" else np.where(visible[..., None], TRACKS, np.nan)
     stated = {"known": SHOWN} if kind == "stated" else {}
-    *_, found, known = tool.read_own(write_own(tmp_path, tracks=tracks, visible=visible, **stated))
+    *_, found, known = tool._open_own(write_own(tmp_path, tracks=tracks, visible=visible, **stated))
     assert np.array_equal(found, visible) and known.all()
     said = capsys.readouterr().out
     assert "hidden in 12 of 16 frames" in said if kind == "key frames" else not said
@@ -175,7 +175,7 @@ def test_the_readmes_lines_convert_deeplabcuts_table(separator, tmp_path, monkey
     monkeypatch.chdir(write_own(tmp_path))
     (tmp_path / "CollectedData.csv").write_text("\n".join(rows).replace("|", separator))
     exec(lines, {"pandas": pandas, "numpy": np, "PureWindowsPath": PureWindowsPath})
-    video, tracks, visible, _ = tool.read_own(tmp_path)
+    video, tracks, visible, _ = tool._open_own(tmp_path)
     assert np.array_equal(video, VIDEO[[3, 7]])
     assert visible.tolist() == [[True, True], [True, False]]
     assert (tracks[visible] - 0.5).tolist() == [[10, 20], [30, 40], [11, 21]]

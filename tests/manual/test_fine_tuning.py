@@ -16,7 +16,6 @@ from repetitions import LARGEST, one_of
 from bench import finetune
 from common import config
 from common.images import write_image
-from common.sets.held_out import split
 from lbm.readers import load_pickle
 from lbm.tools import data as lbm_data
 from stereo.readers import list_pairs
@@ -125,15 +124,6 @@ def test_changes_of_several_runs_are_summed_up():
 
     cells = finetune.summary([run(0.25, 0.24, 0.4), run(0.35, 0.26, 0.4)])
     assert cells == ["0.5", "-40 ± 14 %", "-20 ± 0 %", "0.2", "+25 ± 7 %", "+5 ± 0 %"]
-
-
-def test_whole_scenes_are_held_out_where_there_are_several(capsys):
-    names = ["a/0", "a/1", "b/0", "b/1", "c/0"]
-    assert split(names, 2) == (names[:2], names[2:]) and not capsys.readouterr().out
-    assert split(names[:2], 1) == (["a/0"], ["a/1"])
-    assert "training and validation share a folder" in capsys.readouterr().out
-    with pytest.raises(ValueError, match="--val 5 leaves nothing to train on: try --val 2"):
-        split(names, 5)
 
 
 @pytest.mark.expensive

@@ -126,8 +126,8 @@ def test_the_users_command(images, tmp_path):
 
     row = metrics(tmp_path / "v1")[1]
     assert {"loss/loss", "loss/global", "loss/patch_4", "loss/mask_l2"} <= row.keys()
-    assert {"loss/global.delta", "train/grad_norm", "train/skipped"} <= row.keys()
-    assert row["metric/global.delta"] == row["loss/global.delta"] and "metric/global" not in row
+    assert {"metric/global.delta", "train/grad_norm", "train/skipped"} <= row.keys()
+    assert "loss/global.delta" not in row and "metric/global" not in row
     assert {"val/points_affine_invariant.rel", "val/fov_x.mae"} <= row.keys()
     assert row["train/lr"] == 1e-4 and row["train/lr_backbone"] == 0  # the encoder waits 1000 steps
 

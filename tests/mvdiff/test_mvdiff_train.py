@@ -140,12 +140,13 @@ def test_two_stages_evaluation_and_inference(renders, tmp_path, script):
 
     # One process and one object at a time: the figures are those of the training's two processes.
     words = f"--checkpoint {two} --data {renders} --guidance 2 --steps 2 --baselines --batch 1"
-    words += f" --num_validation_samples 2 --out {tmp_path}/new/scores.csv --tb {tmp_path}/tb"
-    words += f" --json {tmp_path}/scores.json --pictures 1 --picture_dir {tmp_path} --variant fp16"
-    output = script(evaluation.main, *words.split())
+    words += " --num_validation_samples 2 --variant fp16"
+    shown = f"--out {tmp_path}/new/scores.csv --tb {tmp_path}/tb --pictures 1"
+    output = script(evaluation.main, *words.split(), *shown.split(), "--picture_dir", tmp_path)
+    script(evaluation.main, *words.split(), "--out", tmp_path / "scores.json")
     assert "truth, autoencoded" in output and "2 objects, 4 views of 32 x 32" in output
     scores = json.loads((tmp_path / "scores.json").read_text())
-    assert scores["truth, autoencoded"] == scores["ground truth, autoencoded"]
+    assert list(scores) == ["input in every view", "ground truth, autoencoded", "guidance 2"]
     result = scores["guidance 2"]
     for key, value in result["mean"].items():
         assert logged[f"val/{key}"] == pytest.approx(value, rel=1e-3, abs=1e-3)
@@ -155,13 +156,13 @@ def test_two_stages_evaluation_and_inference(renders, tmp_path, script):
     assert float(rows[-1]["psnr"]) == result["objects"][1]["psnr"]
     assert (tmp_path / "guidance_2.png").exists() and list((tmp_path / "tb").iterdir())
 
-    # The old spellings, and a folder in which two files share a stem.
+    # A folder in which two files share a stem.
     Image.open(inputs / "owl.png").save(inputs / "owl.webp", lossless=True)
-    words = f"--weights {two}/pipeline --unet {two}/checkpoint/00000002.pt --steps 1"
+    words = f"--checkpoint {two}/pipeline --unet {two}/checkpoint/00000002.pt --steps 1"
     (inputs / "cut.png").write_bytes(b"")  # the others go on
     output = script(infer.main, *words.split(), "--image", inputs, "--out", tmp_path / "a", code=2)
     assert "skipped 1 image: " in output and "cut.png" in output
-    published = ("--published_folders", "--quantise", "--out", tmp_path / "b")
+    published = ("--published", "--out", tmp_path / "b")
     script(infer.main, *words.split(), inputs / "owl.png", *published)
     made = sorted(path.name for path in (tmp_path / "a" / "owl.png").iterdir())
     assert len(made) == 9 and {"grid.png", "normals_000_back.png", "rgb_000_left.png"} <= set(made)

@@ -226,7 +226,6 @@ def test_frames_of_two_sizes_are_trained_on_checked_and_scored(home, tmp_path):
     cropped = np.s_[10:-10, 13:-13]  # to the first frame's aspect ratio, as in infer.py
     depths = [depth[cropped] if n % 2 else depth for n, (_, depth, _) in enumerate(walk(8)[:4])]
     assert scores["valid_pixels"] == sum((depth > 0).sum() for depth in depths)
-    assert scores["at_edges"] == 0
 
 
 @pytest.mark.expensive

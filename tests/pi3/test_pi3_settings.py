@@ -166,7 +166,7 @@ def test_the_preserved_scale_is_the_teachers_size_of_the_scene():
     out = {"metric": metric, "local_points": points * metric.view(2, 1, 1, 1, 1)}
     first = {"local_points": torch.full((2, 1, 2, 2, 3), 2 * np.e)}
     mask = torch.tensor([True, False]).view(2, 1, 1, 1).expand(2, 1, 2, 2)
-    loss = preserve.scale_loss(out, first, mask)
+    loss = preserve._scale_errors(out, first, mask).mean()
     loss.backward()
     assert loss.item() == pytest.approx(1) and points.grad is None
     torch.testing.assert_close(metric.grad, torch.tensor([-0.5, -0.5]))

@@ -228,7 +228,7 @@ def test_the_teachers_far_points_do_not_decide_the_scale(factor):
     teacher = lambda *_: {"local_points": points(500), "conf": torch.ones(*mask.shape, 1)}
     state, cfg = SimpleNamespace(dtype=None), mock.Mock(preserve=["metric_scale"], get={}.get)
     state.teacher = teacher
-    begun = mock.Mock(first_format=11, is_new=False, protected_outputs=["metric_scale"])
+    begun = mock.Mock(is_new=False, protected_outputs=["metric_scale"])
     preserve.protect_outputs(state, cfg, begun)
     out = {"metric": torch.tensor([3.0]), "local_points": factor * points(street.FAR)}
     for in_metres, expected in ((False, np.log(factor) ** 2), (True, 0)):

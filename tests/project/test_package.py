@@ -172,9 +172,6 @@ from trainers3d.common.training import replay
 options = "--scenes 1 --val_scenes 0 --size 32x32"
 replay.folder_of("generated", Path("scenes"), log.Logger("."), "to try", "moge", options)
 """
-# Modules whose commands are in tools/ today
-OLD_COMMANDS = [f"{name}.dataset" for name in TRAINING]
-OLD_COMMANDS += ["pi3.weights", "stereo.codec", "stereo.textures"]
 
 
 def fine_tuning(tmp_path: Path) -> list[str]:
@@ -196,15 +193,13 @@ def test_a_wheel_works_beside_other_packages(tmp_path):
     python = environment(tmp_path / "env", wheel(tmp_path))
     pairs = shutil.copytree(DATA / "stereo" / "train", tmp_path / "pairs")
     first = [["-c", PYTHON]]
-    first += [["-m", f"trainers3d.{module}", "--help"] for module in OLD_COMMANDS]
-    first.append(["-m", "trainers3d.stereo.dataset", "check", str(pairs)])
+    first.append(["-m", "trainers3d.stereo.tools.data", "check", str(pairs)])
     first += [["-c", GENERATE], fine_tuning(tmp_path)]
     output = check(python, tmp_path / "place", ("lbm",), ("stereo",), first=tuple(first))
     assert "usage: python -m trainers3d.lbm.infer" in output
     assert "python -m trainers3d.lbm.infer clip.mp4" in output
     assert "lbm/infer.py" not in output
 
-    assert output.count("usage: python -m trainers3d.") == 1 + len(OLD_COMMANDS)
     assert "0 problems in 2 pairs" in output
 
     assert list((tmp_path / "place" / "scenes").rglob("image.jpg"))

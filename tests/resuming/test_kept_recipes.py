@@ -1,8 +1,5 @@
 """A resumed run keeps what an upgrade has changed in own.yaml, and nothing else."""
 
-from importlib import import_module
-from types import SimpleNamespace
-
 import pytest
 import runs
 import torch
@@ -58,21 +55,3 @@ def test_a_command_that_starts_over_gets_todays_recipe(tmp_path, tmp_path_factor
     assert "starts at step 0" in output and "the run keeps" not in output and recipe()
     assert config.read(tmp_path / "config.yaml").optimizer.params[0].lr == 1e-3
     assert "resume: the command matches" in train("max_steps=2", "lr=1e-3")
-
-
-@pytest.mark.parametrize(
-    "name, rule, last_format",
-    [
-        ("stereo", "trains_to_config_range", 6),
-        ("stereo", "flips_sparse_labels", 10),
-        ("moge", "keeps_published_views", 6),
-        ("pi3", "keeps_published_measures", 6),
-        ("pi3", "began_before_0_16", 9),
-        ("pi3", "began_before_0_17", 10),
-    ],
-)
-def test_a_former_way_ends_with_its_format(name, rule, last_format):
-    """The stored runs of released versions use none of these options."""
-    applies = getattr(import_module(f"{name}.training.old_runs"), rule)
-    assert applies(SimpleNamespace(first_format=last_format))
-    assert not applies(SimpleNamespace(first_format=last_format + 1))
