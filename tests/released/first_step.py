@@ -7,6 +7,7 @@ FILE then holds
     pictures     their mean levels, which may differ in rounding
     network      digest of all its weights and statistics, those that are frozen too
     optimizer    digests of the weights with their moments, by rate and first beta
+    second       the same for a second optimizer, if the loop has one
 """
 
 import hashlib
@@ -23,6 +24,7 @@ from torch.utils.data import DataLoader
 
 found = {"positions": [], "pictures": [], "network": None, "optimizer": {}}
 load = DataLoader.__iter__
+optimizers = []  # those that have taken a step
 
 
 def digest(values: list[bytes]) -> str:
@@ -54,9 +56,11 @@ def before_forward(module: torch.nn.Module, inputs: tuple) -> None:
 
 
 def before_step(optimizer: torch.optim.Optimizer, *_) -> None:
-    """Note what the optimizer begins with, and write the file."""
-    if found["optimizer"]:
+    """Note what an optimizer begins with, and write the file."""
+    if optimizer in optimizers:
         return
+    digests = found.setdefault("second" if optimizers else "optimizer", {})
+    optimizers.append(optimizer)
     parameters = {}
     for group in optimizer.param_groups:
         name = "rate {lr:.6g}, beta {betas[0]:.6g}".format(**group)
@@ -66,7 +70,7 @@ def before_step(optimizer: torch.optim.Optimizer, *_) -> None:
                 moments = [content(state[key].float()) for key in sorted(state)]
                 parameters.setdefault(name, []).append(content(parameter) + b"".join(moments))
     for name, values in sorted(parameters.items()):
-        found["optimizer"][name] = f"{len(values)} parameters, {digest(values)}"
+        digests[name] = f"{len(values)} parameters, {digest(values)}"
     lines = [f"{json.dumps(name)}: {json.dumps(value)}" for name, value in found.items()]
     file.write_text("{" + ",\n ".join(lines) + "}\n")
 

@@ -1,0 +1,94 @@
+data:
+  root: released/13f0513/lbm/set
+  exclude: null
+  frames: 2
+  max_stride: 1
+  points: 8
+  min_points: 2
+  resize: true
+  whole_frame: false
+  stretch_above: 1.34
+  late_points: false
+  augment: false
+  aug_scale: 1.0
+  check: true
+  replay: 0.0
+  replay_from: generated
+val:
+  root: null
+  dataset: davis
+  videos: null
+  memory_size: 8
+  drawn: 4
+  first: null
+  keep: auto
+  keep_within: 0.05
+model:
+  input_size:
+  - 32
+  - 32
+  in_channels: 3
+  embed_dim: 8
+  backbone_dim: null
+  num_layers: 2
+  num_heads: 2
+  num_neighbors: 2
+  top_k_regions: 2
+  dropout: 0.0
+  memory_size: 2
+  random_memory_mask_drop: 0.1
+  visibility_threshold: 0.8
+  spatial_penalty: null
+  msda: auto
+resnet18: null
+allow_random_backbone: false
+trained_stages: null
+bn: null
+loss:
+  classification: 3.0
+  visibility: 1.0
+  regression: 1.0
+  uncertainty: 1.0
+  candidates: 1.0
+loss_after_query: true
+train_visibility: null
+steps: null
+epochs: 8
+batch_size: 1
+accumulation: 1
+total_batch_size: null
+lr: 0.001
+backbone_lr: 1.0
+weight_decay: 1.0e-05
+grad_clip: 1.0
+amp: 'off'
+bf16_gradients: false
+checkpointing: false
+compile: auto
+cuda_graphs: false
+workspace: released/13f0513/lbm/run
+checkpoint: latest
+init: null
+init_section: auto
+init_allow: []
+lora: null
+lora_layers:
+- '*'
+validation: false
+seed: 42
+max_steps: 2
+overfit: false
+patience: 0
+workers: 0
+log_every: 1
+save_every: 2
+validate_every: 200
+vis_every: 0
+keep_last: 3
+keep_every: 0
+max_bad_steps: 20
+max_bad_fraction: 1.0
+remote_cache: null
+remote_cache_gb: 100
+deterministic: false
+timeout: 600

@@ -1,0 +1,111 @@
+data:
+  root: released/13f0513/mvdiff/set
+  object_list: null
+  invalid_list: null
+  max_objects: 4
+  pred_type: joint
+  resolution: 32
+  condition_view: front
+  augment: false
+  background: white
+  crop: null
+  check: true
+  clean_normals: false
+  clip_resize: pil
+  cache: null
+  replay: 0.0
+  replay_from: generated
+debug: false
+val:
+  objects: 0
+  root: null
+  train_objects: 0
+  pictures: null
+  steps: 20
+  guidance:
+  - 1.0
+  eta: 1.0
+  batch_size: 4
+  drawn: 4
+  first: false
+  keep: auto
+  keep_within: 0.05
+init: mvdiff/tiny
+init_section: auto
+init_allow: []
+lora: null
+lora_layers:
+- '*.to_*'
+parts:
+  unet: null
+  unet_config: released/13f0513/mvdiff/unet.json
+  vae: null
+  image_encoder: null
+  scheduler: null
+from_scratch: true
+model:
+  num_views: 4
+  cd_attention_mid: true
+  cd_attention_last: false
+  multiview_attention: true
+  sparse_mv_attention: false
+  projection_class_embeddings_input_dim: 10
+  block_out_channels: []
+  layers_per_block: null
+trainable_modules: []
+noise:
+  timestep_sharing: object
+  one_step: false
+  offset: 0.0
+  perturbation: 0.0
+  cond_latent: mode
+  drop_conditions: true
+  drop_rate: 0.05
+  drop_rule: separate
+  drop_type: drop_as_a_whole
+prediction_type: v_prediction
+loss:
+  snr_gamma: 5.0
+  snr_rule: seed
+steps: 300
+epochs: 100
+batch_size: 1
+accumulation: 1
+total_batch_size: null
+lr: 0.001
+camera_lr: 1.0
+scale_lr: false
+lr_scheduler: cosine
+warmup_steps: 1
+betas:
+- 0.9
+- 0.999
+eps: 1.0e-08
+weight_decay: 0.01
+grad_clip: 1.0
+ema: true
+ema_decay: 0.98
+amp: 'off'
+allow_tf32: true
+bf16_gradients: false
+checkpointing: false
+compile: false
+workspace: released/13f0513/mvdiff/run
+checkpoint: latest
+seed: 42
+max_steps: 2
+overfit: false
+patience: 0
+workers: 0
+log_every: 1
+save_every: 2
+validate_every: 150
+vis_every: 0
+keep_last: 3
+keep_every: 0
+max_bad_steps: 20
+max_bad_fraction: 1.0
+remote_cache: null
+remote_cache_gb: 100
+deterministic: false
+timeout: 600
