@@ -1,4 +1,1 @@
-"""Option handling beyond parsing: help, presets, precedence, and settings stored with weights.
-
-Of the other subfolders of common/, it imports only files/.
-"""
+"""A trainer's options: parsing, help, and the settings that are stored with weights."""

@@ -1,4 +1,4 @@
-"""Joining the process group: the store, the network interface and the back end."""
+"""The arguments of init_process_group: the store, the network interface and the back end."""
 
 import hashlib
 import os
@@ -8,16 +8,18 @@ import uuid
 from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
+from typing import Any
 
 import torch
 import torch.distributed
 
-from . import scope, watch
+from . import scope
 from .errors import Failure
 
 ROUTES = "/proc/net/route"  # the IPv4 routing table, with addresses in little-endian hexadecimal
 _REMEDY = "see the output of the other nodes, and raise `timeout` if they are only slow to start"
-group_options: dict[str, timedelta] = {}  # `join` stores the process group's "timeout" here
+# For collectives. Rank 0 may index a data set for a day, and watch.py ends a rank that hangs
+GROUP_TIMEOUT = timedelta(days=2)
 
 
 def each_has_a_gpu(
@@ -49,9 +51,13 @@ def interface_to(host: str) -> str | None:
     return max(routes)[2] if routes else None
 
 
-def join(timeout: float) -> None:
-    wait = timedelta(seconds=timeout)
-    store, number, world = _connect(wait)
+def group_options(timeout: float | None) -> dict[str, Any]:
+    """Returns the arguments of init_process_group. Tensors on a GPU use NCCL, and all others gloo.
+
+    timeout: the seconds that the other ranks may take to start; 0 or None: two days.
+    """
+    timeout = timeout or GROUP_TIMEOUT.total_seconds()
+    store, number, world = _connect(timedelta(seconds=timeout))
     store = own_store(store, number, world, time.monotonic() + timeout)
     if world > int(os.environ.get("LOCAL_WORLD_SIZE", 1)):
         # By default, gloo uses the address of the host name, which Debian maps to 127.0.1.1
@@ -68,12 +74,8 @@ def join(timeout: float) -> None:
             f"({torch.cuda.device_count()} here), and with another launcher set LOCAL_RANK",
             flush=True,
         )
-    wait += timedelta(days=1)  # leave timeouts to watch.py, which knows if other ranks are working
-    options = {"store": store, "rank": number, "world_size": world, "timeout": wait}
-    with watch.waiting():
-        torch.distributed.init_process_group(backend, **options)
-    group_options["timeout"] = wait
-    watch.share(store, number, world, timeout)
+    group = {"store": store, "rank": number, "world_size": world}
+    return group | {"backend": backend, "timeout": GROUP_TIMEOUT}
 
 
 def _name_of_gpu() -> str:

@@ -9,9 +9,11 @@ _SIZES += ("data.pixel_count_range", "data.area_range")
 _VALIDATION = ("batch_size", "image_num", "resolution", "memory_size")  # keys of `val`
 
 
-def for_run(cfg: Config) -> str:
-    """Returns the advice for the run's main work. With `validation`, lbm does not train."""
-    return for_validation(cfg) if cfg.get("validation") else for_step(cfg)
+def for_run(cfg: Config, phase: str) -> str:
+    """Returns the advice for a run that was in this phase, see runtime/watch.py."""
+    if phase.startswith(("valid", "evaluate", "table")):
+        return for_validation(cfg)
+    return for_step(cfg)
 
 
 def for_step(cfg: Config) -> str:
@@ -52,6 +54,4 @@ def for_validation(cfg: Config) -> str:
     keys = [f"val.{key}" for key in _VALIDATION if key in cfg.val]
     if keys:
         remedy = f"a smaller {' or '.join(keys)}"
-    if not cfg.get("validation"):
-        remedy += ", or turn it off with --val off"
-    return f"Out of memory in validation: try {remedy}"
+    return f"Out of memory in validation: try {remedy}, or turn it off with --val off"

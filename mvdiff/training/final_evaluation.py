@@ -10,7 +10,7 @@ from typing import Any
 from common.config import Config
 from common.options.settings import Settings
 from common.runtime.words import plural
-from common.scoring.history import Result
+from common.scoring.results import Result
 from common.scoring.refinement_ablation import Refinement
 from common.state import TrainState
 

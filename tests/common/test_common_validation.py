@@ -13,7 +13,7 @@ from common.checkpoint import Checkpoints
 from common.images import read_image, write_image
 from common.log import Logger
 from common.resume.record import FORMAT
-from common.scoring.history import Measure, Progress, Result
+from common.scoring.results import Measure, Progress, Result
 from common.scoring.refinement_ablation import Refinement
 from common.state import new_state
 from common.validation import Validation, chosen

@@ -17,7 +17,7 @@ from repetitions import long_only
 from trivial import Outcome, error_of, rate_at, reference_error
 
 from common import source
-from common.scoring.history import is_out_of_patience
+from common.scoring.results import is_out_of_patience
 from common.weights import read_weights
 
 WEIGHTS = {"a.pt": 1.0, "copy_of_a.pt": 1.0, "b.pt": -2.0, "c.pt": 0.5, "copy_of_c.pt": 0.5}

@@ -17,7 +17,7 @@ from common import config, data, dist
 from common.log import due
 from common.resume.record import OptionKinds
 from common.run import Run
-from common.scoring.history import Measure, Result
+from common.scoring.results import Measure, Result
 from common.state import NoValidation, new_state
 from common.training import launch_log
 from common.validation import Validation

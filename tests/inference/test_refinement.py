@@ -10,7 +10,7 @@ from repetitions import all_but, long_only
 from runs import checkpoint, once, run, script
 from systems import SYSTEMS, tiny_data
 
-from common.scoring.history import Measure, Progress, Result
+from common.scoring.results import Measure, Progress, Result
 from common.scoring.refinement_ablation import Comparison
 from common.scoring.report import Report
 from common.weights import read_weights

@@ -11,7 +11,7 @@ from short_runs import Tiny
 from systems import NAMES, tiny_data
 
 from common.runtime.bars import progress_bar
-from common.scoring.history import Measure, Progress, Result
+from common.scoring.results import Measure, Progress, Result
 from common.scoring.report import Report
 from mvdiff.eval import summary
 from mvdiff.eval import table as mvdiff_table

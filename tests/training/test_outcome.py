@@ -9,7 +9,7 @@ import runs
 from systems import NAMES, SYSTEMS, tiny_data
 
 from common import data, dist
-from common.scoring.history import Result
+from common.scoring.results import Result
 from common.weights import read_weights
 
 # In make test with one trainer, which shares this code with the others

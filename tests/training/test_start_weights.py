@@ -20,7 +20,7 @@ import pi3.train
 import stereo.train
 from common import config, optim
 from common.resume.saved import Saved
-from common.scoring.history import Measure
+from common.scoring.results import Measure
 from common.weights import read_weights
 from common.zoo import hub
 from common.zoo.origins import origins_of
