@@ -39,6 +39,16 @@ def test_shared_options_become_the_folders_keys(name, tmp_path_factory):
     assert config.find(cfg, VAL_KEYS[name]) == "mine.py:Val" and data.overfits(cfg)
 
 
+def test_lbm_finds_the_held_out_videos_unless_a_config_has_none(tmp_path, tmp_path_factory):
+    folder = tiny_data(tmp_path_factory, "lbm")
+    parse = import_module("lbm.train").parse
+    cfg = parse([f"data.root={folder}/movi_f"])
+    assert cfg.val.root == f"{folder}/tapvid_davis.pkl"
+    cfg.val.root = None
+    config.save(cfg, tmp_path / "config.yaml")  # as a run without validation does
+    assert parse(["--config", str(tmp_path / "config.yaml")]).val.root is None
+
+
 @pytest.mark.parametrize(
     "name, recipe, key",
     [("moge", "v1.json", "data.datasets.0.path"), ("pi3", "train_pi3_lowres.yaml", "co3d.root")],

@@ -152,3 +152,13 @@ def test_labels_of_any_version_and_own_tracks_keep_their_meaning(tmp_path, capsy
 def test_convert_says_that_the_official_code_has_another_network(tmp_path):
     output = script("lbm/tools/convert.py", "-i", "small", "-o", tmp_path / "a.pt")
     assert "the official code cannot load these weights" in output and "embed_dim" in output
+
+
+def test_infer_takes_a_config_without_a_rate_for_the_backbone(tmp_path):
+    small = (ROOT / "lbm/configs/small.yaml").read_text()
+    (tmp_path / "config.yaml").write_text(f"{small}backbone_lr: null\n")
+    words = "--checkpoint", "small", "--config", tmp_path / "config.yaml", "--grid", 2
+    for number in range(2):
+        write_image(tmp_path / f"clip/{number}.png", np.zeros((32, 32, 3), np.uint8))
+    script("lbm/infer.py", tmp_path / "clip", *words, "--out", tmp_path / "out")
+    assert any((tmp_path / "out").rglob("tracks.npz"))
