@@ -128,6 +128,13 @@ def in_ci(commands, but: str) -> list:
     return [*without(commands, but), *long_only(*filter(re.compile(but).search, commands))]
 
 
+def commands_of(script: str) -> list[str]:
+    """The commands that a script's --help lists."""
+    words = ["-m", "synth"] if script == "synth/__main__.py" else [script]
+    listed = re.search(r"\{([\w,]+)\}\s+\.\.\.", runs.script(*words, "--help"))
+    return listed[1].split(",") if listed else []
+
+
 @pytest.mark.rule
 def test_every_command_is_listed():
     found = set()
@@ -136,7 +143,7 @@ def test_every_command_is_listed():
             if '__name__ == "__main__"' in path.read_text():
                 script = path.relative_to(ROOT).as_posix()
                 has_commands = path.name in ("data.py", "__main__.py")
-                commands = set(surface.options_of(str(path))) - {""} if has_commands else set()
+                commands = commands_of(script) if has_commands else []
                 found |= {f"{script} {name}" for name in commands} or {script}
     found.discard("synth/__init__.py")
     assert found == set(map(name_of, [*FOLDERS, *SLOW_FOLDERS, *OWN_RULE, *FILES, *WEIGHTS]))

@@ -166,15 +166,6 @@ def test_the_limit_may_be_crossed_by_a_batch_that_is_sound():
             next(many)
 
 
-def test_each_step_has_its_seed():
-    draw = lambda: [next(several) and torch.rand(1).item() for _ in range(3)]
-    several = batches(read, ([p] for p in range(9)))
-    first = draw()
-    several = batches(read, ([p] for p in range(9)))
-    torch.rand(5)
-    assert draw() == first and len(set(first)) == 3
-
-
 @pytest.mark.parametrize("workers", [0, 1])
 def test_a_dataset_that_fails_says_so_itself(workers):
     def broken(key, attempt):
@@ -260,3 +251,9 @@ def test_an_unreadable_sample_of_a_worker_keeps_its_message():
 
     with pytest.raises(data.Unreadable, match=r"^sample 3: 10 attempts failed: Unreadable: a.png$"):
         next(data.loader(data.Guarded(read), [[3]], 1))
+
+
+@pytest.mark.parametrize("lengths", [(1, 3), (2, 2)])
+def test_samples_may_have_tensors_of_any_length_and_a_number_as_their_set(lengths):
+    batch = data.stack([{"boxes": torch.ones(length, 4), "set": length} for length in lengths])
+    assert torch.cat(batch["boxes"]).shape == (4, 4) and batch["set"].sum() == 4

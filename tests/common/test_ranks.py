@@ -11,6 +11,7 @@ from pathlib import Path
 import forks
 import pytest
 import runs
+import torch
 import trivial
 from repetitions import one_of
 from runs import ROOT
@@ -241,6 +242,26 @@ def test_every_trainer_takes_a_copy_of_its_data_at_another_path(name, tmp_path, 
         output, _ = [node.end(0, 300) for node in nodes]
     assert "the run already finished at step 2" in output and "code changed" not in output
     assert not (tmp_path / "run" / "earlier_1").exists()
+
+
+@pytest.mark.slow
+def test_a_fine_tuning_on_nodes_without_a_shared_workspace(tmp_path, tmp_path_factory):
+    """It ends by scoring the weights with refinement, whose files only the first node has."""
+    system, data = SYSTEMS["stereo"], tiny_data(tmp_path_factory, "stereo")
+    short = {"workers": 0, "vis_every": 0, "accumulation": 1}
+    runs.script(*system.words(data, tmp_path / "first", short, {"max_steps": 1}))
+    weights = runs.checkpoint(tmp_path / "first", 1)
+    torch.save(weights | {"inference": {"refine": True, "iters": 2}}, tmp_path / "init.pt")
+    options = {"init": tmp_path / "init.pt", "val.first": "true", "val.keep": "off", "max_steps": 2}
+    script, *words = system.words(data, Path("run"), short, system.validate, options)
+    for rank in "01":
+        (tmp_path / rank).mkdir()
+    command = [ROOT / script, *words]
+    for node in start_nodes(tmp_path, command, command, LOCAL_WORLD_SIZE="1"):
+        node.end(0, 300)
+    progress = json.loads((tmp_path / "0/run/progress.json").read_text())
+    assert {"0", "2"} <= progress["scores"].keys() and progress["compared"]
+    assert not list((tmp_path / "1").rglob("*.pt"))
 
 
 def test_ranks_that_agree_exchange_one_small_digest(monkeypatch):

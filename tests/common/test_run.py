@@ -4,6 +4,7 @@ the trainer of trivial.py; then what the five real ones add to it.
 
 import json
 import os
+import re
 import shutil
 import time
 from itertools import pairwise
@@ -66,6 +67,13 @@ def test_the_first_line_says_what_happens(train):
     assert first(checkpoint="none", lr=0.2).endswith(
         "because the run in run started with lr 0.3, not 0.2"
     )
+
+
+def test_changed_config_is_printed_on_resume(train):
+    changed = lambda **options: re.findall("config changed: (.*)", train(**options).output)
+    assert changed(max_steps=1) == [] == changed(max_steps=1)
+    assert "lr: 0.3 -> 0.2" in changed(max_steps=2, lr=0.2)
+    assert config.read("run/config.yaml").lr == 0.2
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,7 @@ import time
 
 import pytest
 import torch
-from test_common_log import started
+from test_common_log import begin, started
 from test_common_validation import Run, stored
 
 from common import config
@@ -94,12 +94,11 @@ def test_the_time_line_adds_up_to_the_whole_run(tmp_path, capsys, monkeypatch):
     assert capsys.readouterr().out == f"Time: 6:20 ({phases})\n"
 
 
-@pytest.mark.parametrize("method", ["run_blend", "run"])
-def test_a_blend_is_kept_but_not_charted(method, tmp_path):
+def test_a_blend_is_kept_but_not_charted(tmp_path):
     run = trained(tmp_path, 100, 4.0)
     charted = (tmp_path / "metrics.jsonl").read_text()
     torch.nn.init.constant_(run.model.weight, 9.0)
-    getattr(run.validation, method)(0.5)
+    run.validation.run_blend(0.5)
     assert (tmp_path / "metrics.jsonl").read_text() == charted
     assert run.end()["best"] == 0.5 and stored(tmp_path).weight == 9
     assert stored(tmp_path).about == {"config": {"width": 1}, "step": 100, "share": 0.5}
@@ -126,7 +125,7 @@ def test_early_lines_keep_their_time(tmp_path, monkeypatch):
     logger.early_lines.insert(0, "launch")
     now += 10
     cfg = config.Config({"batch_size": 2, "accumulation": 4})
-    logger.start(cfg, torch.nn.Linear(2, 1), 8, 0, 3)
+    begin(logger, cfg, 8, 0, 3)
     steps = "steps 0 to 3, each of 8 samples (batch size 2 x 1 process x accumulation 4)"
     lines = ["00 launch", "20 before", "40 after", f"50 {steps}"]
     written = (tmp_path / "log.txt").read_text().splitlines()

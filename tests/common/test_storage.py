@@ -259,7 +259,8 @@ def test_ranks_wait_for_the_one_that_looks(tmp_path):
         textwrap.dedent("""
         import sys, time
         from pathlib import Path
-        from common import dist, index
+        from common import dist
+        from common.files import index
         dist.start(timeout=1)
         root = Path(sys.argv[1])
         def find():

@@ -16,6 +16,7 @@ from repetitions import LARGEST, one_of
 from bench import finetune
 from common import config
 from common.images import write_image
+from common.sets.held_out import first_held_out
 from lbm.readers import load_pickle
 from lbm.tools import data as lbm_data
 from stereo.readers import list_pairs
@@ -124,6 +125,14 @@ def test_changes_of_several_runs_are_summed_up():
 
     cells = finetune.summary([run(0.25, 0.24, 0.4), run(0.35, 0.26, 0.4)])
     assert cells == ["0.5", "-40 ± 14 %", "-20 ± 0 %", "0.2", "+25 ± 7 %", "+5 ± 0 %"]
+
+
+def test_whole_scenes_are_held_out():
+    names = [f"{folder}/{i}" for folder in "abc" for i in range(4)]
+    assert [first_held_out(names, count) for count in (0, 3, 4, 5)] == [12, 8, 8, 4]
+    assert first_held_out(names[:4], 1) == 3  # a single scene is cut
+    with pytest.raises(ValueError, match="--val 12 leaves nothing to train on: try --val 6"):
+        first_held_out(names, 12)
 
 
 @pytest.mark.expensive

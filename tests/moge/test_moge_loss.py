@@ -5,6 +5,7 @@ import torch
 import torch.nn.functional as F
 
 from moge import loss as losses
+from moge.nets.alignment import align_scale_shift
 from moge.nets.geometry import depth_to_points
 
 GLOBAL = {"function": "affine_invariant_global_loss", "weight": 1.0}
@@ -177,3 +178,14 @@ def test_label_types_and_heads_that_are_not_there():
         ValueError, match="a loss needs 'normal', but the model outputs points, mask"
     ):
         losses.total_loss(output, batch, TABLE)
+
+
+@pytest.mark.parametrize(("trunc", "best"), [(None, 2.0), (1.0, 2.2)])
+@pytest.mark.parametrize("value", [1.0, 1 / 3, 0.0])
+def test_a_constant_is_aligned_to_the_weighted_median(value, trunc, best):
+    """As the constant plane among moge's baselines is."""
+    truth = torch.tensor([30.0, 2.0, 1.0, 2.5, 3.0, 2.2, 50.0])
+    weight = 1 / truth
+    points = torch.full((1, 7, 1), value)
+    scale, shift = align_scale_shift(points, truth.view(1, 7, 1), weight[None], trunc)
+    assert (scale * value + shift).item() == pytest.approx(best)

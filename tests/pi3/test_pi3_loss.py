@@ -302,3 +302,9 @@ def test_unprojection_has_pixel_centres_at_whole_numbers():
     intrinsics = torch.tensor([[2.0, 0, 1], [0, 4, 1], [0, 0, 1]])
     points = unproject(torch.full((3, 4), 8.0), intrinsics)
     assert points[1, 1].tolist() == [0, 0, 8] and points[2, 3].tolist() == [8, 2, 8]
+
+
+@pytest.mark.expensive
+def test_adam_finds_scale_and_shift():
+    pred = torch.linspace(1, 5, 50)
+    assert metrics.adam_scale_shift(pred, 2 * pred + 1, 0.01) == pytest.approx((2, 1), abs=0.05)

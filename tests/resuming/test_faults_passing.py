@@ -85,9 +85,7 @@ def test_data_that_returns_between_two_attempts_is_not_replaced():
     assert data.Guarded(read)[0] == {"attempt": 0, "position": 0, "bad": []}
 
 
-def test_damaged_samples_cost_a_hundredth_of_the_time(clock, monkeypatch):
-    monkeypatch.setattr(dist, "seed_step", lambda *_: None)
-
+def test_damaged_samples_cost_a_hundredth_of_the_time(clock):
     def read(position, attempt):
         if position % 30 == 0 and attempt == 0:
             raise OSError(f"{position}.png: no such file")

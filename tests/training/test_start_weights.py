@@ -181,7 +181,7 @@ def test_own_yaml_of_pi3_keeps_a_file_of_the_published_weights(tmp_path, monkeyp
     assert init(saved()) == file
     (tmp_path / file).parent.mkdir(parents=True)
     (tmp_path / file).touch()
-    assert init(None) == file and init(None, "init=official") == "official"
+    assert init(None) == "official" == init(saved(), "init=official")
     config.save({"init": "official"}, tmp_path / "config.yaml")
     assert init(saved()) == "official"
 

@@ -15,7 +15,7 @@ from repetitions import one_of
 from short_runs import NARROW
 from systems import NAMES, SYSTEMS, tiny_data
 from ten_loops import watched
-from test_common_log import Counts, lines, started, state
+from test_common_log import begin, Counts, lines, started, state
 from test_common_validation import Run
 from test_finished import hparams
 
@@ -82,10 +82,7 @@ def test_a_loss_term_that_one_run_lacks_makes_an_option_differ(tmp_path):
     defaults.write_text("{batch_size: 1, accumulation: 1, loss: {a: 1}}")
     for count, words in ((1, []), (2, ["loss.b=1"])):
         cfg = config.parse(words, "", defaults, ("loss",))
-        logger = log.Logger(tmp_path / str(count))
-        logger.take_folder()
-        config.save(cfg, logger.folder / "config.yaml")
-        logger.begin(cfg, torch.nn.Linear(1, 1), 1, 0, 1)
+        begin(log.Logger(tmp_path / str(count)), cfg, 1, 0, 1)
         assert hparams(tmp_path / str(count))[0]["loss (keys)"] == count
 
 

@@ -1,0 +1,97 @@
+"""train.py gets its samples from `read`, which a subclass of its data set may override."""
+
+from importlib import import_module
+
+import pytest
+import runs
+from repetitions import LARGEST, all_but
+from systems import SYSTEMS, tiny_data
+
+from common import data
+from lbm.dataset import KubricDataset
+from moge.dataset import MoGeDataset
+from mvdiff.dataset import MultiViewDataset
+from pi3.dataset import Mixture
+from stereo.dataset import StereoDataset
+
+
+class Clips(KubricDataset):
+    """Every clip twice, the second time darker."""
+
+    def __len__(self):
+        return 2 * len(self.names)
+
+    def read(self, position, attempt=0):
+        index = data.epoch_item(self.seed, position + attempt, len(self))
+        is_dark, item = divmod(index, len(self.names))
+        sample = self.sample(self.names[item], data.rng(self.seed, position, attempt))
+        return sample | {"video": sample["video"] // (1 + is_dark)}
+
+
+class Objects(MultiViewDataset):
+    """Every object twice."""
+
+    def __len__(self):
+        return 2 * len(self.names)
+
+    def read(self, position, attempt=0):
+        index = data.epoch_item(self.seed, position + attempt, len(self))
+        return self.load(self.names[index // 2], data.rng(self.seed, position, attempt))
+
+
+class Pairs(StereoDataset):
+    """Every other sample is the first pair."""
+
+    def read(self, position, attempt=0):
+        if position % 2 == 0:
+            return super().read(position, attempt)
+        source = self.sets[0]
+        return self.sample(source, source.pairs[0], self.crop_at(0), data.rng(0, position, attempt))
+
+
+class Images(MoGeDataset):
+    """Every other sample is the first image."""
+
+    def read(self, key, attempt=0):
+        position, *size = key
+        if position % 2 == 0:
+            return super().read(key, attempt)
+        return self.view(self.sources[0], 0, size, data.rng(0, position, attempt))
+
+
+class Sequences(Mixture):
+    """Every other sample is of the first sequence."""
+
+    def read(self, key, attempt=0):
+        position, views, *size = key
+        if position % 2 == 0:
+            return super().read(key, attempt)
+        return self.sample(self.readers[0], 0, views, tuple(size), data.rng(0, position, attempt))
+
+
+SUBCLASSES = {"lbm": Clips, "stereo": Pairs, "moge": Images, "pi3": Sequences, "mvdiff": Objects}
+
+
+@pytest.mark.expensive
+@pytest.mark.parametrize("name", all_but(SYSTEMS, long=LARGEST))
+def test_a_subclass_with_its_own_read(name, tmp_path, tmp_path_factory, monkeypatch, capsys):
+    train = import_module(f"{name}.train")
+    open_theirs = train.open_data
+    keys = []
+
+    class Noting(SUBCLASSES[name]):
+        def read(self, key, attempt=0):
+            keys.append(key)
+            return super().read(key, attempt)
+
+    def open_data(*arguments, **options):
+        opened = open_theirs(*arguments, **options)
+        (opened[0] if isinstance(opened, tuple) else opened).__class__ = Noting
+        return opened
+
+    monkeypatch.setattr(train, "open_data", open_data)
+    options = {"workers": 0, "vis_every": 0, "accumulation": 1, "batch_size": 4, "max_steps": 2}
+    _, *words = SYSTEMS[name].words(tiny_data(tmp_path_factory, name), tmp_path, options)
+    assert runs.call(train.main, *words) == 0
+    assert len(set(keys)) >= 2 and runs.metrics(tmp_path)[2]["train/bad_samples"] == 0
+    assert "missing in some training samples" not in capsys.readouterr().out
