@@ -1,4 +1,4 @@
-"""Reads a trainer's options: configs/default.yaml, then each `--config FILE`, then the command line.
+"""Reads a trainer's options: configs/default.yaml, each `--config FILE`, then the command line.
 
 Words are --key value, --key=value, key=value, --switch and --no-switch, with section.key where
 nested. The nested keys of a file merge with those before it. `_replaces` has the exceptions.
@@ -234,9 +234,9 @@ def _check(cfg: Options) -> None:
     if cfg.get("lora"):
         required.append("lora_layers")
     for key, default in flatten(cfg.defaults, tuple(schema.free)).items():
-        if isinstance(default, int | float):
-            if not any(fnmatchcase(key, pattern) for pattern in schema.nullable):
-                required.append(key)
+        is_nullable = any(fnmatchcase(key, pattern) for pattern in schema.nullable)
+        if isinstance(default, int | float) and not is_nullable:
+            required.append(key)
     for key in required:
         if find(cfg, key) is None:
             raise ValueError(f"'{key}' is empty: set a value, or remove the key")

@@ -11,7 +11,7 @@ from .find import find_weights
 
 
 def weights_digest(name: str | Path) -> str:
-    """Returns a digest of the tensors of `name`, or "" if it is no readable file. Downloads nothing."""
+    """A digest of the tensors of `name`, or "" if it is no readable file. Downloads nothing."""
     digest = hashlib.sha256()
     try:
         files = _files_of(name)

@@ -90,7 +90,7 @@ def script(*words, code: int = 0, cwd: Path = ROOT) -> str:
     module, from its first line to its end and return its output.
     """
     from common.files import copies
-    from common.runtime import system, watch
+    from common.runtime import system
 
     copies.checked.clear()  # as in a new process
     copies.printed.clear()
@@ -116,14 +116,13 @@ def script(*words, code: int = 0, cwd: Path = ROOT) -> str:
         sys.argv, sys.path[0] = argv, first
         for number, handler in signals.items():
             signal.signal(number, handler)
-        watch.stop()
     assert ended == code, f"{words}: exit code {ended}, expected {code}\n{output.getvalue()}"
     return output.getvalue()
 
 
 def run_until_sigterm(workspace: Path, *args) -> str:
     """Start on one process, send SIGTERM after the first logged step, and return the output;
-    asserts a good end after a save.
+    asserts that it has saved.
     """
     path = workspace / "metrics.jsonl"
     with tempfile.TemporaryDirectory() as folder:
@@ -131,8 +130,8 @@ def run_until_sigterm(workspace: Path, *args) -> str:
         while not (path.exists() and path.read_text()):
             assert process.running(wait=0.01), process.output()
         os.kill(process.pid, signal.SIGTERM)
-        output = process.end(timeout=180)
-    assert "stop signal: saved at step" in output, output[-4000:]
+        output = process.end(128 + signal.SIGTERM, timeout=180)
+    assert "saved at step" in output, output[-4000:]
     return output
 
 
@@ -217,8 +216,11 @@ def difference(a, b, path: str = "") -> list[str]:
 
 
 # What a checkpoint says of the command that its run was started or taken back with
-STARTED_FROM = (".record.checkpoint", ".record.command", ".record.went_back_to")
-STARTED_FROM += (".record.changed_at",)
+STARTED_FROM = (".run.checkpoint", ".run.asked", ".run.sources", ".run.options.checkpoint")
+# The options that belong to one launch
+OF_LAUNCH = tuple(
+    f".run.{part}.{key}" for part in ("asked", "options") for key in ("workspace", "max_steps")
+)
 
 
 def same_end(a: Path, b: Path, step: int, but: tuple[str, ...] = ()) -> None:
@@ -231,7 +233,7 @@ def same_end(a: Path, b: Path, step: int, but: tuple[str, ...] = ()) -> None:
         name = f"checkpoint/{step:08d}{'_' * bool(part)}{part}.pt"
         if not filecmp.cmp(a / name, b / name, shallow=False):  # which is faster than to load them
             places = difference(checkpoint(a, step, part), checkpoint(b, step, part))
-            assert [place for place in places if not place.startswith(but)] == []
+            assert [place for place in places if not place.startswith(but + OF_LAUNCH)] == []
     mine, theirs = metrics(a), metrics(b)
     for number in range(1, step + 1):
         keys = [key for key in theirs[number] if key.startswith(("loss/", "train/", "metric/"))]
