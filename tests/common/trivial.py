@@ -1,8 +1,16 @@
-"""A train.py for a single number, on the real Run, Checkpoints, Validation and Logger. It has lbm's
-kind of schedule: `epochs` passes over the data. A command takes milliseconds.
+"""A train.py for a single number, in the form of lbm/train.py and on the real core.
+Its weight moves towards the mean of the numbers in the JSON file `data.root`. It takes 30 ms.
+
+in a test    outcome = trivial.train(home, {"data.root": "train.json", "workspace": "run"})
+as a script  python trivial.py data.root=train.json workspace=run, also under torchrun
+
+Its defaults are written to HOME/mine/configs/default.yaml, where a test may edit them. The home of
+the script is the current folder.
 """
 
 import json
+import sys
+from collections.abc import Callable
 from contextlib import ExitStack, contextmanager, redirect_stdout
 from dataclasses import dataclass, field
 from io import StringIO
@@ -13,33 +21,46 @@ import numpy as np
 import torch
 import torch.utils.tensorboard
 
-from common import config, data, dist
-from common.log import due
-from common.resume.record import OptionKinds
-from common.run import Run
+from common import data, dist, optim, source
+from common import log as logging
+from common.command_line import refuse_idle
+from common.files.disk import write_whole
+from common.log import Logger, due
+from common.options import parse as parsing
+from common.options.values import Options, Schema
+from common.scoring.pictures import Sheet
 from common.scoring.results import Measure, Result
-from common.state import NoValidation, new_state
+from common.sets.opened import RunData
+from common.stop import Stop
 from common.training import launch_log
 from common.validation import Validation
 from common.weights import fit_weights, read_weights
+from common.workspace import Workspace
 
 DEFAULTS = """
-data: {root: null, check: false}
-val: {root: null, first: null, keep: "off", keep_within: 0.05, drawn: 0}
+data: {root: null, check: false, replay: 0.0}
+val: {root: null, first: null, keep: "off", keep_within: 0.05, drawn: 0, select_by: null}
+model: {width: 1, dropout: 0.0}
+steps: null
 epochs: 1
 lr: 0.3
 batch_size: 1
 accumulation: 1
 total_batch_size: null
 amp: "off"
-allow_tf32: false
+allow_tf32: null
+deterministic: false
 workspace: null
 checkpoint: latest
 init: null
+init_section: auto
+lora: null
 seed: 0
 max_steps: null
+overfit: false
 patience: 0
 workers: 0
+log_every: 0
 save_every: 2
 validate_every: 2
 keep_last: 3
@@ -47,7 +68,9 @@ keep_every: 0
 max_bad_steps: 3
 max_bad_fraction: 0.0
 remote_cache: null
+timeout: 0
 """
+MEASURES = [Measure("error", "error"), Measure("size", "size")]
 
 
 class Killed(BaseException):
@@ -56,10 +79,13 @@ class Killed(BaseException):
 
 @dataclass
 class Outcome:
-    refusal: str = ""
+    refusal: str = ""  # the message of a ValueError
+    failure: str = ""  # that of a Failure or an OSError
+    exit_code: int = 0  # after a stop signal
     was_killed: bool = False
     output: str = ""
-    action: str = ""
+    cfg: Options | None = None
+    origin: Path | None = None  # the folder of the checkpoint that it has continued
     first_step: int = 0
     first_weight: float = 0.0
     stride: int = 0  # total batch size
@@ -81,101 +107,172 @@ def rate_at(step: int, length: int, lr: float) -> float:
     return lr * (1 - step / length)
 
 
-def main(cfg, outcome: Outcome, kill_after: int | None) -> None:
-    run = Run(cfg, OptionKinds())
-    log, checkpoints = run.log, run.checkpoints
-    try:
-        targets = json.loads(Path(cfg.data.root).read_text())
-        length = cfg.epochs * run.steps_per_epoch(max(1, len(targets) // run.samples_a_step))
-        last_step = run.decide(length, len(targets))
-        model = torch.nn.Linear(1, 1, bias=False)
-        torch.nn.init.zeros_(model.weight)
-        if run.saved is None and cfg.init:
-            fit_weights(model, read_weights(cfg.init)[0])
-        optimizer = torch.optim.SGD(model.parameters(), cfg.lr, momentum=0.5)
-        state = new_state(cfg, model, optimizer, log)
-        step = run.restore(state)
-        outcome.action = run.decision.action
-        outcome.first_step, outcome.first_weight = step, model.weight.item()
-        outcome.stride = data.samples_a_step(cfg)
+def defaults_of(home: Path) -> Path:
+    path = home.absolute() / "mine" / "configs" / "default.yaml"
+    if not path.exists():
+        write_whole(path, [DEFAULTS.encode()])
+    return path
 
-        plan = data.plan(cfg, *run.data_steps(last_step))
-        run.start(state, last_step)
-        validation = open_validation(cfg, state, checkpoints)
-        validation.start(step, last_step)
-        if kill_after == 0:
-            raise Killed
-        while step < last_step and not validation.ended:
-            first, *_ = [next(plan)[0] for _ in range(cfg.accumulation)]
-            batch = [targets[(first + i) % len(targets)] for i in range(outcome.stride)]
-            optimizer.param_groups[0]["lr"] = rate_at(step, length, cfg.lr)
-            model.weight.grad = model.weight.detach() - sum(batch) / len(batch)
-            optimizer.step()
+
+def parse(words: list[str], home: Path) -> Options:
+    return parsing.parse(words, __doc__, Schema(defaults_of(home)))
+
+
+@dist.command
+def main() -> None:
+    cfg = parse(sys.argv[1:], Path.cwd())
+    if dist.needs_group():
+        torch.distributed.init_process_group(**dist.group_options(cfg.timeout))
+    launch(cfg, Outcome(), lambda step: None)
+
+
+def launch(cfg: Options, outcome: Outcome, after_step: Callable[[int], None]) -> None:
+    with Logger(cfg.workspace) as log, Workspace(cfg, log) as workspace:
+        loop(cfg, workspace, log, outcome, after_step)
+
+
+def loop(cfg, workspace: Workspace, log: Logger, outcome: Outcome, after_step) -> None:
+    saved = workspace.load(lambda name: name, weight_options=[])
+
+    targets = json.loads(Path(cfg.data.root).read_text())
+    sets = open_sets(cfg, targets)
+    steps_per_epoch = workspace.steps_per_epoch(max(1, sets.count // workspace.total_batch_size))
+    total_steps = cfg.steps or cfg.epochs * steps_per_epoch
+    last_step = min(total_steps, cfg.max_steps or total_steps)
+
+    model = torch.nn.Linear(1, 1, bias=False)
+    torch.nn.init.zeros_(model.weight)
+    if not saved:
+        refuse_idle(cfg, [])
+        if cfg.init:
+            fit_weights(model, read_weights(cfg.init)[0])
+    about = {"config": dict(cfg.model)}
+    optimizers = [torch.optim.SGD(model.parameters(), cfg.lr, momentum=0.5)]
+    step = position = 0
+
+    def state() -> dict:
+        return {
+            "model": model.state_dict(),
+            "about": about,
+            "optimizers": optim.state_dicts(model, optimizers),
+            "scaler": {},
+            "step": step,
+            "skipped": 0,
+            "position": position,
+            "run": workspace.record(),
+        }
+
+    if saved:
+        model.load_state_dict(saved["model"])
+        optim.load_state_dicts(model, optimizers, saved["optimizers"])
+        step = saved["step"]
+        position = saved["position"]
+    scores = lambda labels, drawn: score(model.weight.item(), labels)
+    shown = (Sheet([]), ["--data", cfg.val.root])
+    validation = Validation(workspace, model, about, sets, last_step, MEASURES, scores, *shown)
+    workspace.begin(state(), sets, last_step)
+    outcome.origin = workspace.origin
+    outcome.first_step, outcome.first_weight = step, model.weight.item()
+    outcome.stride = workspace.total_batch_size
+
+    validation.resume(step)
+    after_step(step)
+    loader = data.batches(lambda key, attempt: {}, data.plan(cfg, position), cfg, log)
+
+    with Stop() as stop:
+        while step < last_step and not validation.is_out_of_patience():
+            batches = stop.next(loader, step)
+            if batches is None:
+                break
+            # Each rank does the work of all, so no gradient has to travel
+            first = int(batches[0]["position"][0]) - dist.rank() * cfg.batch_size
+            numbers = [targets[(first + i) % len(targets)] for i in range(outcome.stride)]
+            optimizers[0].param_groups[0]["lr"] = rate_at(step, total_steps, cfg.lr)
+            error = model.weight.detach() - sum(numbers) / len(numbers)
+            model.weight.grad = error
+            optimizers[0].step()
+            log.add({"loss/loss": error.square() / 2})
             step += 1
+            position += workspace.total_batch_size
             outcome.weights[step] = model.weight.item()
-            outcome.rates[step] = optimizer.param_groups[0]["lr"]
+            outcome.rates[step] = optimizers[0].param_groups[0]["lr"]
             outcome.positions[step] = first
             log.scalars(step, {"weight": model.weight.item()})
-            if due(step, cfg.save_every) or step == last_step:
-                checkpoints.save(step, state)
-            elif validation.is_due(step):
-                checkpoints.save(step, state, interim=True)
-            if len(outcome.weights) == kill_after:
-                raise Killed
-            if due(step, cfg.validate_every) or step == last_step:
+
+            should_save = due(step, cfg.save_every) or validation.is_due(step)
+            if due(step, cfg.log_every) or should_save:
+                log.write(step, optimizers, 0)
+            if should_save:
+                workspace.save(state())
+            after_step(step)
+            if validation.is_due(step):
                 validation.run(step)
-        validation.finish(step)
-        checkpoints.finish()
-    finally:
-        checkpoints.wait()
-        checkpoints.writer.shutdown()
-        if log.lock:
-            log.lock.close()
+
+        log.write(step, optimizers, 0)
+        workspace.finish(state())
+    validation.report(step)
 
 
-def open_validation(cfg, state, checkpoints):
-    if not cfg.val.root:
-        return NoValidation(cfg, state.log)
-
-    def score(labels: list[float] | str, drawn: int) -> Result:
-        weight = state.model.weight.item()
-        if labels == "reference":
-            return Result({"error": reference_error(weight)}, {})
-        samples = {str(i): {"error": (weight - label) ** 2} for i, label in enumerate(labels)}
-        return Result({"error": error_of(weight, labels)}, samples)
-
-    labels = json.loads(Path(cfg.val.root).read_text())
-    reference = ("", "", lambda *_: "reference")
-    measures = [Measure("error", "error")]
-    return Validation(cfg, state, checkpoints, measures, labels, score, reference)
+def open_sets(cfg: Options, targets: list[float]) -> RunData:
+    """The held-out set is a list of labels. Any `val.keep` but off stands for `reference_error`."""
+    sets = RunData(cfg)
+    sets.count = len(targets)
+    labels = json.loads(Path(cfg.val.root).read_text()) if cfg.val.root else None
+    sets.hold_out(labels, lambda _: [], ("", "", lambda *_: "reference"))
+    return sets
 
 
-def train(home: Path, options: dict, gpus: int = 1, kill_after: int | None = None) -> Outcome:
-    """Run a command as the first of so many ranks, whose work is all done here. Options that are
-    None are left out. kill_after: steps; 0 is a start that fails before its first one.
+def score(weight: float, labels: list[float] | str) -> Result:
+    if labels == "reference":
+        return Result({"error": reference_error(weight)}, {})
+    samples = {str(i): {"error": (weight - label) ** 2} for i, label in enumerate(labels)}
+    return Result({"error": error_of(weight, labels), "size": abs(weight)}, samples)
+
+
+# ------------------------------------------------------------------------------ for tests
+
+
+def train(
+    home: Path,
+    options: dict,
+    gpus: int = 1,
+    kill_after: int | None = None,
+    after_step: Callable[[int], None] = lambda step: None,
+    real: tuple[str, ...] = (),
+) -> Outcome:
+    """Run a command as the first of so many ranks, whose work is all done here.
+
+    options: those that are None are left out; `config` may be a list of files.
+    kill_after: steps; 0 is a start that fails before its first one.
+    after_step: is given the first step, then each one after its save and before its validation.
+    real: see `without_board_and_git`.
     """
-    defaults = home / "default.yaml"
-    if not defaults.exists():
-        defaults.write_text(DEFAULTS)
-    words = [f"{key}={value}" for key, value in options.items() if value is not None]
+    options = dict(options)
+    files = options.pop("config", None) or []
+    words = [f"config={file}" for file in (files if isinstance(files, list) else [files])]
+    words += [f"{key}={value}" for key, value in options.items() if value is not None]
     outcome = Outcome()
-    alone = {
-        "world_size": lambda: gpus,
-        "gather": lambda value: [value] * gpus,
-        "first": lambda work: work(),
-        "from_first": lambda tensors: tensors,
-        "check_drift": lambda *_: None,
-        "communication": str,
-    }
+
+    def act(step: int) -> None:
+        after_step(step)
+        if len(outcome.weights) == kill_after:
+            raise Killed
+
     with ExitStack() as stack:
-        stack.enter_context(mock.patch.multiple(dist, **alone))
-        stack.enter_context(mock.patch("signal.signal", lambda *_: None))
-        stack.enter_context(without_board_and_git())
+        if gpus > 1:
+            alone = {"world_size": lambda: gpus, "from_first": lambda tensors: tensors}
+            stack.enter_context(mock.patch.multiple(dist, **alone))
+        stack.enter_context(without_board_and_git(real))
         output = stack.enter_context(redirect_stdout(StringIO()))
         try:
-            main(config.parse(words, "", defaults), outcome, kill_after)
+            outcome.cfg = parse(words, home)
+            launch(outcome.cfg, outcome, act)
+        except (dist.Failure, OSError) as error:
+            outcome.failure = str(error)
         except ValueError as error:
             outcome.refusal = str(error)
+        except SystemExit as end:
+            outcome.exit_code = end.code
         except Killed:
             outcome.was_killed = True
     outcome.output = output.getvalue()
@@ -183,12 +280,20 @@ def train(home: Path, options: dict, gpus: int = 1, kill_after: int | None = Non
 
 
 @contextmanager
-def without_board_and_git():
-    """TensorBoard's writer and `git status` would take most of the time."""
-    with (
-        mock.patch.object(torch.utils.tensorboard, "SummaryWriter", Board),
-        mock.patch.object(launch_log, "_commit", lambda _: "no git commit"),
-    ):
+def without_board_and_git(real: tuple[str, ...] = ()):
+    """TensorBoard's writer, `git status` and the archive of common/ would take most of the time.
+    Of the code, only HOME/mine/*.py counts.
+
+    real: "board" keeps TensorBoard, and "source" the whole record of the code.
+    """
+    with ExitStack() as stack:
+        stack.enter_context(mock.patch.object(launch_log, "_commit", lambda _: "no git commit"))
+        if "board" not in real:
+            stack.enter_context(mock.patch.object(torch.utils.tensorboard, "SummaryWriter", Board))
+            stack.enter_context(mock.patch.object(logging, "_write_hparams", Board.ignore))
+        if "source" not in real:
+            own = lambda folder: {f"mine/{it.name}": it.read_bytes() for it in folder.glob("*.py")}
+            stack.enter_context(mock.patch.multiple(source, of_training=own, in_use=source.digests))
         yield
 
 
@@ -198,7 +303,11 @@ class Board:
     def __init__(self, *_, **__):
         self.file_writer = self
 
-    def ignore(self, *_):
+    def ignore(self, *_, **__):
         pass
 
-    add_text = add_scalar = add_summary = ignore
+    add_text = add_scalar = add_image = flush = close = ignore
+
+
+if __name__ == "__main__":
+    dist.run(main)
