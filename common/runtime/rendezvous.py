@@ -80,12 +80,7 @@ def group_options(timeout: float | None) -> dict[str, Any]:
 
 def _name_of_gpu() -> str:
     """Returns an ID of this process's GPU. It is equal only for processes that share the GPU."""
-    index = torch.cuda.current_device()
-    properties = torch.cuda.get_device_properties(index)
-    if hasattr(properties, "uuid"):  # from PyTorch 2.5 on
-        return str(properties.uuid)
-    visible = os.environ.get("CUDA_VISIBLE_DEVICES")
-    return f"{socket.gethostname()}:{visible.split(',')[index].strip() if visible else index}"
+    return str(torch.cuda.get_device_properties(torch.cuda.current_device()).uuid)
 
 
 def _connect(wait: timedelta) -> tuple[torch.distributed.Store, int, int]:

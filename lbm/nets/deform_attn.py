@@ -16,8 +16,6 @@ from .host import ExactBuffers
 from .recompute import recompute
 
 Shapes = tuple[tuple[int, int], ...]  # (h, w) of each level
-# Before 2.6, embedding_bag has a gradient for the weights only if its table has one too
-_NEEDS_TABLE_GRADIENT = torch.__version__ < "2.6"
 
 
 class Float32Linear(nn.Linear):
@@ -149,10 +147,7 @@ def sample_torch(value: Tensor, places: Tensor, weights: Tensor, shapes: Shapes)
     row = row.flatten(3).flatten(0, 2)  # (B * Q * heads, levels * K * 4)
     share = torch.stack(shares, -1).flatten(3).flatten(0, 2)
     table = value.float().reshape(-1, channels)
-    detached = table.detach()
-    if _NEEDS_TABLE_GRADIENT and share.requires_grad:
-        detached.requires_grad_()
-    out = F.embedding_bag(row, detached, per_sample_weights=share, mode="sum")
+    out = F.embedding_bag(row, table.detach(), per_sample_weights=share, mode="sum")
     if table.requires_grad:
         out = TableGradient.apply(out, table, row, share)
     return out.view(*places.shape[:3], channels).to(value.dtype)
