@@ -171,33 +171,3 @@ def erase(right: np.ndarray, rng: Generator, scale: float = 1.0) -> np.ndarray:
         w, h = (rng.integers(50, 100, 2) * scale * height // 320).astype(int)
         right[y : y + h, x : x + w] = colour
     return right
-
-
-def training_sample(
-    left: np.ndarray,
-    right: np.ndarray,
-    truth: np.ndarray,
-    rng: Generator,
-    crop: tuple[int, int] = (320, 736),
-    max_disparity: float = 416,
-) -> dict[str, np.ndarray]:
-    """The published recipe for plain.py: the arrays of `StereoDataset.sample` with default.yaml.
-
-    left, right: (H, W, 3) uint8. truth: dense disparities (H, W), 0 where unknown. crop: (h, w).
-    """
-    scale = draw_scale(rng, truth.shape, crop, stretch=True, sparse=False)
-    for _ in range(8):  # until a crop has some ground truth
-        matrix = draw_crop(rng, truth.shape, crop, scale)
-        disparity = cut_disparity(truth, matrix, crop)
-        mask = (disparity > 0) & (disparity < max_disparity)
-        if mask.mean() >= 0.001:
-            break
-    right_matrix = misalign(matrix, rng.integers(-2, 3), 0, crop[1])
-    left, right = cut_image(left, matrix, crop), cut_image(right, right_matrix, crop)
-    left, right = jitter(left, right, rng, "raft")
-    return {
-        "left_image": left,
-        "right_image": erase(right, rng) if rng.random() < 0.5 else right,
-        "disparity": np.where(mask, disparity, 0).astype(np.float32),
-        "disparity_mask": mask,
-    }

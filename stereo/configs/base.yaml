@@ -35,7 +35,6 @@ lr_scheduler:
   type: LambdaLR
   params: {lr_lambda: "min((epoch + 1) / 20, 1) * max(0.01, min(1, 3 * (1 - epoch / steps)))"}
 bn: train
-ema_warmup: true
 amp: off
 checkpointing: false
 workspace: workspace/stereo_base

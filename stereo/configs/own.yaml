@@ -22,12 +22,12 @@ lr_scheduler:                            # warm-up over 5 % of the steps, then c
   type: LambdaLR
   params: {lr_lambda: "min(1, (epoch + 1) / (0.05 * steps)) * (0.505 + 0.495 * cos(pi * epoch / steps))"}
 batch_size: 2
-ema_warmup: true
 workspace: workspace/stereo_own
 log_every: 20
 save_every: 500
 validate_every: 100
 vis_every: 0
+with_lora: {lr: 2.0e-4}                  # overrides for `--lora`, whose factors start at 0
 small: &small                            # overrides for `--init small`, which needs no GPU
   data: {image_sizes: [[128, 96]], image_augmentation: [jittering, flipping], jitter: mild, replay: 0.5}
   val: {iters: 1}                        # further iterations of the included models correct nothing
@@ -37,6 +37,7 @@ small: &small                            # overrides for `--init small`, which n
     no_decay_1d: true
     params:
       - {params: {include: ["*"]}, lr: 2.0e-4, weight_decay: 0.0}
+  with_lora: {lr: 1.0e-3}
   steps: 300
   amp: off
   checkpointing: false

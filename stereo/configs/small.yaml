@@ -38,6 +38,7 @@ lr_scheduler:
   params: {lr_lambda: "min((epoch + 1) / 50, 1) * max(0.01, 1 - epoch / steps)"}
 bn: train
 ema_decay: 0.995
+ema_warmup: false
 amp: off
 checkpointing: false
 workspace: workspace/stereo_small

@@ -15,28 +15,24 @@ from torch import Tensor, nn
 from torch.func import functional_call
 
 from common.config import Config
-from common.state import TrainState
+from common.log import Logger
 from common.training.compiling import can_compile, report_failures
 
-from ..model import refine
+from ..model import FoundationStereo, refine
 from ..nets.cost_volume import CostLookup, interpolate_planes, plane_index
 from ..nets.gru import ConvInParts
 
 _AUTOCAST_LAYERS = (nn.Conv2d, nn.ConvTranspose2d, nn.Linear, ConvInParts)
 
 
-def compile_regions(state: TrainState, cfg: Config, tell: Callable[[str], None]) -> None:
-    """Compiles the GRU refinement iterations if `cfg.compile` is enabled.
-
-    tell: the logging function. It is also called later in the run if compilation fails.
-    """
-    if not (cfg.compile and can_compile(tell)):
+def speed_up(model: FoundationStereo, cfg: Config, log: Logger) -> None:
+    """Compiles the GRU refinement iterations if `cfg.compile` is enabled."""
+    if not (cfg.compile and can_compile(log.text)):
         return
-    report_failures(tell)
-    model: Any = state.model
+    report_failures(log.text)
     any_size = len(cfg.data.image_sizes or []) != 1
     model.compiled_iterations = partial(_iterations, any_size=any_size)
-    tell("compile: on, for the GRU refinement iterations")
+    log.text("compile: on, for the GRU refinement iterations")
 
 
 def _iterations(

@@ -4,12 +4,12 @@ The iterations start from a detached copy of the initial disparity, so its head 
 direct loss. The losses in stereo_v1.json supervise only the iterations.
 """
 
+from collections.abc import Callable
 from typing import Any
 
 import torch
 
 from common import config
-from common.run import Run
 
 from ..loss import FUNCTIONS
 
@@ -17,26 +17,15 @@ _NAME = "initial"
 _TERM = {"function": "initial_disparity_loss", "weight": 1.0}
 
 
-def add_if_missing(cfg: config.Config, run: Run) -> None:
-    """Adds a loss term for the initial disparity to `cfg.loss` if no term trains it.
-
-    The term is added when training from scratch, or when resuming a run that had it. Any other run
-    only gets a warning.
-    """
+def add_if_missing(cfg: config.Config, say: Callable[[str], None]) -> None:
+    """Adds a loss term for the initial disparity to `cfg.loss` if no term trains it."""
     rows = {label: row for label, row in cfg.loss.items() if any(map(_counts, row.values()))}
     terms = [term for row in rows.values() for term in row.values()]
     if any(_NAME in row for row in rows.values()) or any(_reads_it(it, cfg) for it in terms):
         return
-    stored = run.saved.record.options if run.saved and run.saved.resumes else {}
-    is_from_scratch = not (cfg.init or run.saved)
     for label, row in rows.items():
-        key = f"loss.{label}.{_NAME}"
-        if is_from_scratch or f"{key}.function" in stored:
-            row[_NAME] = config.Config(_TERM)
-            run.log.text(f"added {key}, because no other term trains the initial disparity")
-        else:
-            remedy = f"to train it, pass --{key}.function {_TERM['function']}"
-            run.log.text(f"WARNING: no loss term trains the initial disparity: {remedy}")
+        row[_NAME] = config.Config(_TERM)
+        say(f"added loss.{label}.{_NAME}, because no other term trains the initial disparity")
 
 
 def _counts(term: dict[str, Any]) -> bool:

@@ -1,0 +1,133 @@
+"""The data of a run: its sets, how a training sample is read, and what is scored and drawn."""
+
+from typing import Any
+
+import numpy as np
+import torch
+from torch import nn
+
+from common import data, dist
+from common.draw import sample_sheet
+from common.log import Logger
+from common.options.values import Options
+from common.scoring.pictures import Sheet
+from common.sets.extra_keys import Read
+from common.sets.opened import RunData
+from common.validation import Validation
+from common.workspace import Workspace
+
+from ..baselines import sgbm
+from ..dataset import StereoDataset, StereoSet, open_data, open_held_out, training_data
+from ..dataset import with_held_out
+from ..draw import ERROR_LIMIT, points_of, write_sample
+from ..eval import MEASURES, validate, with_further
+from ..formats.disparity_range import limit_of, range_warning
+from ..inference.network import Method, predictor
+from ..loss import check_losses
+from ..nets.inputs import further_inputs
+from ..readers import further_keys
+
+_SHEET = Sheet(["left", "ground truth", "disparity", "error"], error_limit=ERROR_LIMIT)
+_UNUSED = 2**40  # a position of the data that no step of the training reaches
+
+
+def open_sets(workspace: Workspace) -> RunData:
+    """Opens the training, replay and held-out data. A new run also checks a few pairs."""
+    cfg, log = workspace.cfg, workspace.log
+    dataset = open_data(cfg, workspace.total_batch_size)
+    held_out = open_held_out(cfg)
+    for source in [*dataset.sets, *held_out]:
+        log.text(str(source))
+        if cfg.data.check and not workspace.origin:
+            log.text(source.check())
+    sets = with_held_out(training_data(dataset, cfg), held_out)
+    sets.count = len(dataset)
+    sets.describe(log, workspace.has_new_data)
+    sets.prepare_classes(log)
+    if not workspace.origin and (warning := range_warning(dataset.sets, held_out, cfg)):
+        log.text(warning)
+    return sets
+
+
+def sample_reader(sets: RunData, device: torch.device, log: Logger) -> Read:
+    """Returns read(position, attempt). Losses that read extra keys are first tried on a sample."""
+    cfg = sets.cfg
+    read = sets.reader(log)
+    if check_losses(cfg.loss, cfg.train_iters):
+        batch = data.stack([data.Guarded(read)[_UNUSED]])
+        check_losses(cfg.loss, cfg.train_iters, data.to_device(batch, device))
+    return read
+
+
+def build_validation(
+    model: nn.Module, about: dict[str, Any], sets: RunData, workspace: Workspace, last_step: int
+) -> Validation:
+    """Scores the held-out pairs, and in a fine-tuning those that measure forgetting."""
+    cfg, log = workspace.cfg, workspace.log
+    for key in further_inputs(model, dict.fromkeys(sorted(sets.extra_keys()))):
+        for source in sets.held_out:
+            if key not in further_keys(source.pairs):
+                log.text(f"WARNING: {source.name} has no '{key}': validating without that input")
+    run = _predictor(model, cfg)
+    return Validation(
+        workspace,
+        model,
+        about,
+        sets,
+        last_step,
+        measures=MEASURES,
+        score=lambda scored, drawn: validate(run, scored, cfg, drawn, log.text),
+        sheet=_SHEET,
+        eval_options=_eval_options(sets.held_out[0], cfg) if sets.held_out else [],
+        baseline=("SGBM (OpenCV)", lambda scored: validate(sgbm, scored, cfg)),
+        noun="pair",
+    )
+
+
+def _predictor(model: Any, cfg: Options) -> Method:
+    """Runs the network as eval.py does, which uses 16 bits only on a GPU."""
+    dtype = dist.autocast_dtype(cfg.amp, model.device) if model.device.type == "cuda" else None
+    return predictor(model, cfg.val.iters, dtype)
+
+
+def _eval_options(source: StereoSet, cfg: Options) -> list[object]:
+    """The options with which eval.py scores `source` as the validation does."""
+    options: list[object] = ["--data", source.path, "--iters", cfg.val.iters, "--scale", 1]
+    options += ["--max_disparity", f"{limit_of(cfg):g}"]
+    dataset = source.files.get("format", "auto")
+    if dataset != "auto":
+        options += ["--dataset", dataset]
+    if dataset != "auto" or source.mask != "all":
+        options += ["--mask", source.mask]
+    for key in ("codec", "x_offset"):
+        if source.files.get(key):
+            options += [f"--{key}", source.files[key]]
+    if cfg.val.pairs and cfg.val.pairs < len(source.pairs):
+        options += ["--limit", cfg.val.pairs]
+    if cfg.amp != "on" and torch.cuda.is_available():
+        options += ["--amp", cfg.amp]
+    if not cfg.data.check:
+        options.append("--no_check")
+    return options
+
+
+def draw_samples(
+    model: nn.Module, dataset: StereoDataset, step: int, cfg: Options, log: Logger
+) -> None:
+    """Writes the disparities of the same few training crops to vis/ and to TensorBoard."""
+    run = _predictor(model, cfg)
+    samples = data.Guarded(dataset.read)
+    rows = []
+    for number in range(cfg.num_vis_images):
+        sample = samples[_UNUSED + number]
+        disparity = with_further(run, sample)(sample["left_image"], sample["right_image"])
+        row = write_sample(log.folder / "vis", step, number, sample, disparity)
+        if number < 4:
+            rows.append((sample["name"], row))
+        if number == 0:
+            points, colours = points_of(disparity, sample["left_image"])
+            log.points(step, "vis/points", points, colours, [np.eye(4)])
+    captions = ["left", "right", "ground truth", "disparity", "error"]
+    sheet = sample_sheet(rows, captions, 160, ERROR_LIMIT)
+    log.image(step, "train/comparison", sheet)
+    log.image(step, "vis/left_right_truth_prediction_error", sheet)  # its released tag
