@@ -18,7 +18,7 @@ from boards import logged
 from repetitions import long_only
 from systems import SYSTEMS, tiny_data
 from test_known_sources import ALL, OPTIONS, project  # noqa: F401
-from test_links import LISTING, age, check, link, packed, plain, split_of, tool, trained
+from test_links import LISTING, age, check, link, packed, split_of, tool, trained
 from test_links import write_scenes, write_split
 
 from common import source
@@ -27,7 +27,6 @@ from common.training import launch_log
 from common.zoo import hub
 
 for name in ALL:  # once, instead of in each child
-    import_module(f"{name}.plain")
     import_module(f"{name}.tools.data")
 
 
@@ -75,9 +74,9 @@ def test_lost_and_found_is_no_data(system, tmp_path):
         output = tool(system, "index", root) + check(system, root)
         output += tool(system, "pack", root, tmp_path / "pack")
         assert "lost+found" not in output
-        return trained(system, root), plain(system, root), trained(system, tmp_path / "pack")
+        return trained(system, root), trained(system, tmp_path / "pack")
 
-    assert denying([root / "lost+found"], use) == 3 * (["m", "n"],)
+    assert denying([root / "lost+found"], use) == 2 * (["m", "n"],)
 
 
 @pytest.mark.parametrize(
@@ -88,25 +87,17 @@ def test_a_denied_scene_is_named_and_found_again(system, private, tmp_path, capf
     write_scenes(system, tmp_path, "set/b", "home/a" if private == "home" else "set/a")
     link(tmp_path, {"set/a": "home/a"} if private == "home" else {})
     age(tmp_path)
-    for read in (trained, plain):
-        assert denying([tmp_path / private], lambda read=read: read(system, root)) == ["b"]
-        output = capfd.readouterr().out
-        assert str(root / "a") in output and "permission denied" in output.lower()
+    assert denying([tmp_path / private], lambda: trained(system, root)) == ["b"]
+    output = capfd.readouterr().out
+    assert str(root / "a") in output and "permission denied" in output.lower()
     assert trained(system, root) == ["a", "b"]
 
 
 @pytest.mark.parametrize("system", ["lbm", "mvdiff"])
-def test_plain_samples_around_a_denied_folder_and_check_names_it(system, tmp_path):
+def test_check_names_a_denied_folder(system, tmp_path):
     """These two list their samples without looking into each."""
     root = tmp_path / "set"
     write_scenes(system, root, "a", "b")
-    arguments = [(16, 16), 2, 2] if system == "lbm" else [16]
-
-    def usable():
-        samples = import_module(f"{system}.plain").Samples(root, *arguments)
-        return {samples.usable(i).name for i in range(len(samples))}
-
-    assert denying([root / "b"], usable) == {"a"}
     output = denying([root / "b"], lambda: check(system, root, code=1))
     assert str(root / "b") in output and "permission denied" in output.lower()
 
@@ -169,7 +160,7 @@ def test_a_colleagues_private_source_is_not_missing(project, tmp_path):  # noqa:
 
 
 @pytest.mark.parametrize("system", LISTING)
-def test_a_home_at_its_quota_names_the_variable(system, tmp_path, monkeypatch):
+def test_a_home_at_its_quota_names_the_variable(tmp_path, monkeypatch):
     write_scenes(system, tmp_path, "a")
     error = OSError(errno.EDQUOT, os.strerror(errno.EDQUOT))
     monkeypatch.setattr(index, "write_whole", mock.Mock(side_effect=error))
@@ -245,15 +236,13 @@ def test_another_users_checkout_is_not_said_to_have_no_commit(root, monkeypatch)
 # ------------------------------------------------------------------------------ model caches
 
 
-@pytest.mark.parametrize("system", [*ALL, "common"])
-def test_a_denied_download_uses_the_cache_or_names_the_variable(system, tmp_path, monkeypatch):
-    loader = hub if system == "common" else import_module(f"{system}.nets.pretrained")
+def test_a_denied_download_uses_the_cache_or_names_the_variable(tmp_path, monkeypatch):
     error = PermissionError(errno.EACCES, os.strerror(errno.EACCES), "token")
     file = tmp_path / "model.safetensors"
     cached = mock.Mock(return_value=str(file))
     monkeypatch.setattr("huggingface_hub.hf_hub_download", mock.Mock(side_effect=error))
     monkeypatch.setattr("huggingface_hub.try_to_load_from_cache", cached)
-    assert loader.download("owner/model", [file.name]) == file
+    assert hub.download("owner/model", [file.name]) == file
     cached.return_value = None
     with pytest.raises(PermissionError, match=r"Permission denied.*HF_HUB_CACHE"):
-        loader.download("owner/model", [file.name])
+        hub.download("owner/model", [file.name])

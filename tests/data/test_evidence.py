@@ -10,13 +10,13 @@ import pytest
 from PIL import Image
 from runs import ROOT, call, script
 
-from common import config
 from common.files import disk, frames, tables
 from common.files.cameras import read_camera
 from common.files.images import read_image, read_visible, write_image
 from common.files.pairing import pair_with
 from common.files.png import write_png16
 from common.sets.folders import camera_of, list_pairs, read_frame
+from lbm.command_line import parse
 from moge.readers import read_instance
 from moge.tools import data as moge_data
 from mvdiff.inference import masks
@@ -201,12 +201,11 @@ def test_no_column_is_read_by_its_position_under_a_header(header, message, tmp_p
 
 
 def test_quoted_numbers_and_empty_config_files(tmp_path, capsys):
-    defaults = ROOT / "lbm" / "configs" / "default.yaml"
     (tmp_path / "a.yaml").write_text("lr: '1e-4'\nepochs: \"3\"\nworkspace: '12'\n")
-    cfg = config.parse(["--config", str(tmp_path / "a.yaml")], "", defaults)
+    cfg = parse(["--config", str(tmp_path / "a.yaml")])
     assert (cfg.lr, cfg.epochs, cfg.workspace) == (1e-4, 3, "12")
     (tmp_path / "a.yaml").write_text("# nothing\n")
-    config.parse(["--config", str(tmp_path / "a.yaml")], "", defaults)
+    parse(["--config", str(tmp_path / "a.yaml")])
     assert "a.yaml is empty" in capsys.readouterr().out
 
 

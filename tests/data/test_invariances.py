@@ -1,5 +1,5 @@
 """One scene, changes with a known answer, and each stage that the training data goes through:
-convert, check, the samples of train.py with own.yaml, and those of plain.py when it fine-tunes.
+convert, check, and the samples of train.py with own.yaml.
 """
 
 import importlib
@@ -288,22 +288,6 @@ def train_samples(system, root, monkeypatch):
     return (dataset.read((position, 2, *cfg.data.resolution)) for position in positions[::2])
 
 
-def plain_samples(system, root, monkeypatch):
-    plain = module(system, "plain")
-    monkeypatch.setattr(plain, "jitter_colors", keep_colours)
-    recipe = plain.PUBLISHED | {"whole_frame": True, "batch_size": 1}
-    if system == "lbm":
-        samples = plain.Samples(root, (96, 128), FRAMES, 64, augment=True)
-    elif system == "moge":
-        samples = plain.Samples(root, augment=True)
-        recipe["area"] = (128 * 96, 128 * 96)
-    else:
-        samples = plain.Samples(root, (112, 154), augment=True)
-        recipe |= {"views": (2, 2), "batch_size": 2} if system == "pi3" else {}
-    for index in range(SAMPLES // recipe["batch_size"]):
-        yield {key: value[0] for key, value in plain.get_batch(samples, recipe, 0, index).items()}
-
-
 @repetition
 @table  # `make test` checks the labels of samples in test_training_invariants.py
 def test_samples_of_train_py(system, name, painted, monkeypatch):
@@ -311,16 +295,3 @@ def test_samples_of_train_py(system, name, painted, monkeypatch):
     source, out = painted(system, change)
     for root in [out, source] if system in ("stereo", "pi3") else [out]:  # these need no convert
         assert_right_and_whole(system, change, train_samples(system, root, monkeypatch))
-
-
-@repetition
-@table  # `make test` checks the labels of samples in test_training_invariants.py
-def test_samples_of_plain_py(system, name, painted, monkeypatch):
-    change = change_of(name)
-    source, out = painted(system, change)
-    assert_right_and_whole(system, change, plain_samples(system, out, monkeypatch))
-    if system == "pi3" and change.bits == 8:
-        assert_right_and_whole(system, change, plain_samples(system, source, monkeypatch))
-    elif change.bits > 8:  # where it cannot read the user's own image, it says so
-        with pytest.raises(ValueError, match=r"more than 8 bits: use train\.py for such images"):
-            module(system, "plain").read_image(next(source.rglob("000.png")))

@@ -6,7 +6,7 @@ import shutil
 
 import pytest
 from test_known_sources import ALL
-from test_links import LISTING, age, link, pack_and_delete, packed, plain, tool, trained
+from test_links import LISTING, age, link, pack_and_delete, packed, tool, trained
 from test_links import write_scenes
 
 from common.files import index
@@ -34,9 +34,8 @@ def write_pool(system, home, links):
 def test_held_out_links_are_kept_if_nothing_else_is_left(system, layout, tmp_path, capsys):
     links, scenes = SHARED[layout]
     root = write_pool(system, tmp_path, links)
-    for read in (trained, plain):
-        assert read(system, root) == scenes
-        assert "using them anyway" in capsys.readouterr().out
+    assert trained(system, root) == scenes
+    assert "using them anyway" in capsys.readouterr().out
     assert packed(system, root) == scenes
 
 
@@ -54,10 +53,10 @@ def test_a_pack_of_shared_splits_has_the_scenes_of_its_source(system, layout, po
 def test_a_real_scene_that_val_links_to_lets_no_test_scene_in(system, tmp_path):
     write_scenes(system, tmp_path, "train/a", "test/t")
     link(tmp_path, {"val/a": "train/a", "train/t": "test/t"})
-    assert [read(system, tmp_path / "train") for read in (trained, plain, packed)] == [["a"]] * 3
+    assert [read(system, tmp_path / "train") for read in (trained, packed)] == [["a"]] * 2
 
 
-@pytest.mark.parametrize("read", [trained, plain, packed])
+@pytest.mark.parametrize("read", [trained, packed])
 @pytest.mark.parametrize("held_out, kept", [("a", ["b1"]), ("ab", ["a1", "b1"])])
 def test_the_parts_of_a_set_are_judged_together(held_out, kept, read, tmp_path):
     write_scenes("mvdiff", tmp_path, "pool/a1", "pool/b1")
@@ -77,18 +76,17 @@ def test_stereo_splits_with_their_own_labels_share_images(part, tmp_path):
         labels.mkdir()
         shutil.copy(tmp_path / "pool/left/disparity/0.npy", labels / f"{number}.npy")
     root = tmp_path / "set/train"
-    assert set(plain("stereo", root)) == {"."}
     if part:
         root = pack_and_delete("stereo", tmp_path / "set" / part) / ("train" if part == "." else "")
     assert list(list_pairs(root, split="train").names()) == ["0"]
 
 
-def test_plain_skips_a_held_out_scene_below_a_linked_folder(tmp_path):
+def test_a_held_out_scene_below_a_linked_folder_is_skipped(tmp_path):
     root = write_pool("stereo", tmp_path, {"train/all": "pool", "val/b": "pool/b"})
-    assert plain("stereo", root) == ["all/a"]
+    assert trained("stereo", root) == ["all/a"]
 
 
-@pytest.mark.parametrize("read", [trained, plain, packed])
+@pytest.mark.parametrize("read", [trained, packed])
 def test_a_held_out_scene_with_linked_images_stays_out(read, tmp_path):
     write_scenes("stereo", tmp_path, "train/a", "val/v")
     (tmp_path / "val/v/left/rgb").rename(tmp_path / "images")
@@ -111,9 +109,9 @@ def test_a_change_of_fold_changes_the_training_scenes(system, tmp_path):
     root = write_folds(system, tmp_path)
     for held_out, scenes in (("a", ["b"]), ("b", ["a"])):
         link(tmp_path, {"val": f"fold_{held_out}"})
-        assert trained(system, root) == plain(system, root) == scenes
+        assert trained(system, root) == scenes
         (tmp_path / "val").unlink()
-    assert trained(system, root) == plain(system, root) == ["a", "b"]
+    assert trained(system, root) == ["a", "b"]
 
 
 @pytest.mark.parametrize("system", LISTING)
@@ -134,14 +132,13 @@ def test_an_index_is_rebuilt_once_if_it_does_not_name_the_held_out_folders(syste
 # ------------------------------------------------------------------------------ messages
 
 
-@pytest.mark.parametrize("read", [trained, plain])
 @pytest.mark.parametrize("system", ALL)
 @pytest.mark.parametrize("form", ["set/gone_{}", "set/{}/raw"])
-def test_many_broken_links_get_one_warning_with_a_count(form, system, read, tmp_path, capsys):
+def test_many_broken_links_get_one_warning_with_a_count(form, system, tmp_path, capsys):
     write_scenes(system, tmp_path, "set/a", "set/b", "set/c")
     link(tmp_path, {form.format(it): "away" for it in "abc"})
     tell_once.cache_clear()
-    assert read(system, tmp_path / "set") == ["a", "b", "c"]
+    assert trained(system, tmp_path / "set") == ["a", "b", "c"]
     output = capsys.readouterr().out
     assert len(re.findall("is broken|broken link", output)) <= 1
     if "gone" in form or system == "stereo":  # not all readers look into each scene

@@ -1,11 +1,9 @@
-"""train.py, plain.py and the commands of tools/data.py follow symbolic links by one rule."""
+"""train.py and the commands of tools/data.py follow symbolic links by one rule."""
 
 import json
 import os
 import shutil
-import warnings
 import zlib
-from importlib import import_module
 from pathlib import Path
 
 import numpy as np
@@ -102,18 +100,6 @@ def trained(system: str, root: Path) -> list[str]:
     return [name.removesuffix("/0") for name in read(root)]
 
 
-def plain(system: str, root: Path) -> list[str]:
-    """The scenes that plain.py reads. Its warnings are printed."""
-    index_moge(system, root)
-    arguments = {"lbm": [(16, 16), 2, 2], "mvdiff": [16]}.get(system, [(14, 14)])
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        samples = import_module(f"{system}.plain").Samples(root, *arguments)
-    print(*(it.message for it in caught), sep="\n")
-    folders = [it.parents[2] for it in samples.files] if system == "stereo" else samples.folders
-    return [str(it.relative_to(root)).removesuffix("/0") for it in folders]
-
-
 def pack_and_delete(system: str, root: Path) -> Path:
     index_moge(system, root)
     tool(system, "pack", root, root.with_name("pack"))
@@ -140,11 +126,11 @@ LAYOUTS = {
 
 @pytest.mark.parametrize("layout", LAYOUTS)
 @pytest.mark.parametrize("system", ALL)
-def test_both_trainers_and_the_pack_read_each_training_scene_once(system, layout, tmp_path):
+def test_the_trainer_and_the_pack_read_each_training_scene_once(system, layout, tmp_path):
     links, scenes = LAYOUTS[layout]
     write_scenes(system, tmp_path, "train/b", "train/c", "store/d", "val/v", "test/t")
     link(tmp_path, links)
-    found = {it.__name__: it(system, tmp_path / "train") for it in (trained, plain, packed)}
+    found = {it.__name__: it(system, tmp_path / "train") for it in (trained, packed)}
     assert found == {name: list(scenes) for name in found}
 
 
@@ -166,21 +152,21 @@ def test_the_copies_of_the_rule_are_identical(root):
     assert len({(root / system / "nets/folders.py").read_bytes() for system in LISTING}) == 1
 
 
-@pytest.mark.parametrize("read", [trained, plain, packed])
+@pytest.mark.parametrize("read", [trained, packed])
 def test_of_two_links_lbm_takes_the_one_named_like_its_tracks(read, tmp_path):
     write_scenes("lbm", tmp_path, "set/a", "store/walk")
     link(tmp_path, {"set/latest": "store/walk", "set/walk": "store/walk"})
     assert read("lbm", tmp_path / "set") == ["a", "walk"]
 
 
-@pytest.mark.parametrize("read", [trained, plain, packed])
+@pytest.mark.parametrize("read", [trained, packed])
 def test_links_repeat_no_object_of_a_set_in_parts(read, tmp_path):
     write_scenes("mvdiff", tmp_path, "set/bb/bb1", "store/cc/cc1")
     link(tmp_path, {"set/aa": "set/bb", "set/cc": "store/cc", "set/dd/dd1": "set/bb/bb1"})
     assert [Path(it).name for it in read("mvdiff", tmp_path / "set")] == ["bb1", "cc1"]
 
 
-@pytest.mark.parametrize("read", [trained, plain, packed])
+@pytest.mark.parametrize("read", [trained, packed])
 @pytest.mark.parametrize("target", ["train/b", "val/v"])
 def test_a_stereo_scene_of_linked_views_adds_no_pair(target, read, tmp_path):
     write_scenes("stereo", tmp_path, "train/b", "val/v")
@@ -188,7 +174,7 @@ def test_a_stereo_scene_of_linked_views_adds_no_pair(target, read, tmp_path):
     assert read("stereo", tmp_path / "train") == ["b"]
 
 
-@pytest.mark.parametrize("read", [trained, plain, packed])
+@pytest.mark.parametrize("read", [trained, packed])
 def test_a_deep_stereo_scene_keeps_its_real_name(read, tmp_path):
     write_scenes("stereo", tmp_path, "set/may/day")
     link(tmp_path, {"set/latest": "set/may/day"})
@@ -198,7 +184,7 @@ def test_a_deep_stereo_scene_keeps_its_real_name(read, tmp_path):
 # ------------------------------------------------------------------------------ shared folders
 
 
-@pytest.mark.parametrize("read", [trained, plain, packed])
+@pytest.mark.parametrize("read", [trained, packed])
 def test_stereo_reads_linked_views_and_shared_disparities(read, tmp_path):
     root = tmp_path / "set"
     write_scenes("stereo", root, "day", "night")
@@ -240,7 +226,7 @@ def test_scenes_that_link_their_predecessor_do_not_multiply(tmp_path):
     write_scenes("stereo", root, *names)
     link(root, {f"{names[i]}/previous": names[i - 1] for i in range(1, 20)})
     assert len(storage.walk(root)[0]) == 60
-    assert trained("stereo", root) == plain("stereo", root) == packed("stereo", root) == names
+    assert trained("stereo", root) == packed("stereo", root) == names
     assert json.loads((tmp_path / "pack/shards.json").read_text())["files"] == 60
 
 
@@ -289,19 +275,18 @@ def test_moge_holds_out_a_scene_under_all_its_names(listed, tmp_path):
 # ------------------------------------------------------------------------------ broken links
 
 
-@pytest.mark.parametrize("read", [trained, plain])
 @pytest.mark.parametrize("system", ALL)
-def test_a_broken_link_is_named_and_found_again(system, read, tmp_path, capsys):
+def test_a_broken_link_is_named_and_found_again(system, tmp_path, capsys):
     root = tmp_path / "set"
     write_scenes(system, tmp_path, "set/b", "away/a")
     link(tmp_path, {"set/a": "store/a"})
     age(tmp_path)
     for _ in range(2):  # the second start reads the index
         tell_once.cache_clear()
-        assert read(system, root) == ["b"]
+        assert trained(system, root) == ["b"]
         assert str(root / "a") in capsys.readouterr().out
     (tmp_path / "away").rename(tmp_path / "store")
-    assert read(system, root) == ["a", "b"]
+    assert trained(system, root) == ["a", "b"]
 
 
 @pytest.mark.parametrize("system", LISTING)

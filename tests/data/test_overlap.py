@@ -15,7 +15,7 @@ from common.files import storage
 from common.files.fingerprints import image_id
 from common.sets import overlap, sample_files
 from common.sets.opened import Opened
-from common.sets.sample_files import LabelDigest, SampleFiles
+from common.sets.sample_files import SampleFiles
 
 # The training set within the tiny data; options that validate on it in {copy}; those of eval.py
 SETS = {
@@ -172,19 +172,3 @@ def test_a_reader_that_fails_does_not_stop_the_run(tmp_path):
     broken = opened(tmp_path, 0)._replace(files=SampleFiles(1, lambda: SimpleNamespace().images))
     (line,) = check(files_in(tmp_path / "val", [b"a"]), broken)
     assert line.startswith("WARNING: could not list the images")
-    lines = []
-    assert LabelDigest([SampleFiles(1, tuple, broken.files.images)], lines.append)() == ""
-    assert "no attribute 'images'" in lines[0]
-
-
-def test_the_digest_of_labels_follows_their_content_only(tmp_path, monkeypatch):
-    lines = []
-    digest = LabelDigest([files_in(tmp_path / "val", [b"ab", b"cd"]).files], lines.append)
-    copy = LabelDigest([files_in(tmp_path / "copy", [b"ab", b"cd"]).files], lines.append)
-    before = digest()
-    assert before and before == copy()
-    (tmp_path / "val/1").write_bytes(b"cde")
-    assert digest() not in ("", before) and not lines
-    (tmp_path / "val/1").unlink()  # as on a disk that is briefly away
-    monkeypatch.setattr(sample_files, "MAX_LABEL_BYTES", 3)
-    assert digest() == digest() == copy() == "" and len(lines) == 2

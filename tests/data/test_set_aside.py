@@ -389,20 +389,18 @@ def test_no_reader_index_or_pack_sees_what_is_set_aside(project, stored, tmp_pat
     root = out / "kubric" if system == "lbm" else out
     trainer = test_changing_data.Project(system, tmp_path, 0, sources=0)
     trainer.words[trainer.words.index("--data") + 1] = out
-    sizes = {"lbm": [(24, 32), 2, 2], "mvdiff": [8]}.get(system, [(24, 32)])
 
     def seen(pack: Path) -> list:
         if system != "stereo":  # which has none
             runs.script(tool, "index", root, *["--overwrite"] * (system == "moge"))
         lists = [path.read_bytes() for path in sorted(root.glob(".*.txt"))]
         trained, held_out, _ = trainer.start_training()
-        plain = import_module(f"{system}.plain").Samples(out, *sizes)
         project.capsys.readouterr()
         runs.call(import_module(f"{system}.tools.data").main, "check", root, *options)
         checked = project.capsys.readouterr().out
         runs.script(tool, "pack", out, pack)
         packed = storage.walk(storage.open_root(pack))[0]
-        return [lists, trained, held_out, len(plain), checked, packed]
+        return [lists, trained, held_out, checked, packed]
 
     options = ["--resolution", 8] if system == "mvdiff" else []
     options += ["--out", tmp_path / "check.png"]

@@ -1,9 +1,6 @@
-"""Shifted lenses in moge's plain.py, resized colour images, and scenes that the user has moved."""
-
-import json
+"""Resized colour images, and scenes that the user has moved."""
 
 import cv2
-import hypersim_scenes as scenes
 import numpy as np
 import pytest
 import test_depth_of_other_shape as shapes
@@ -11,42 +8,9 @@ from open_scenes import write_omega
 from runs import call
 from test_pi3_data import write_folder
 
-from moge import plain
 from moge.tools import data as moge_tool
 from pi3.readers import find_reader
 from pi3.tools.data import find_readers
-
-
-@pytest.mark.parametrize("tilt", [22, 41, -41])  # cy is near the border, or beyond either one
-@pytest.mark.parametrize("augment", [False, "full"])
-def test_plain_sees_a_wall_through_a_tilted_lens(tilt, augment, tmp_path):
-    scenes.write_scene(tmp_path / "in", M=scenes.lens(tilt=(0, tilt)), count=1)
-    u, v = np.meshgrid((np.arange(64) + 0.5) / 32 - 1, 1 - (np.arange(48) + 0.5) / 24)
-    rays = np.stack([u, v, np.ones_like(u)], -1) @ scenes.lens(tilt=(0, tilt)).T
-    distance = 3 * np.linalg.norm(rays, axis=-1) / -rays[..., 2]
-    scenes.write_array(tmp_path / "in/ai_001_001" / scenes.distance_file(0), np.float16(distance))
-    moge_tool.convert(tmp_path / "in", tmp_path / "out")
-    samples = plain.Samples(tmp_path / "out", augment=augment)
-    sample = samples.load(0, np.random.default_rng(0), (24, 32))
-    K = sample["intrinsics"]
-    v, u = np.nonzero(np.isfinite(sample["depth"]))
-    assert len(u) > 24 * 32 / 2 and K[0, 0] < 2.5  # over 22 degrees wide
-    points = np.linalg.solve(K, [(u + 0.5) / 32, (v + 0.5) / 24, 0 * u + 1]) * sample["depth"][v, u]
-    plane = np.linalg.lstsq(points.T, np.ones(len(u)), rcond=None)[0]
-    assert 1 / np.linalg.norm(plane) == pytest.approx(3, rel=0.02)
-
-
-def test_plain_crops_a_mild_shift_and_refuses_unconfirmed_pixels(tmp_path):
-    moge_tool.convert(write_folder(tmp_path / "in"), tmp_path / "out")
-    samples = plain.Samples(tmp_path / "out", (24, 32))
-    meta = samples.folders[0] / "meta.json"
-    meta.write_text(json.dumps({"intrinsics": [[0.9, 0, 0.5], [0, -1.2, 0.75], [0, 0, 1]]}))
-    assert samples[0]["intrinsics"][1] == pytest.approx([0, 2.4, 0.5])
-    assert samples[0]["depth"] == pytest.approx(2, rel=1e-3)  # not turned
-    pixels = [[60, 0, 32], [0, 60, 24], [0, 0, 1]]
-    meta.write_text(json.dumps({"intrinsics": pixels, "confirmed": ["unit"]}))
-    with pytest.raises(ValueError, match=r'no normalised intrinsics.*"confirmed": \["intrinsics"'):
-        samples[0]
 
 
 @pytest.mark.parametrize("read", [shapes.scannet, shapes.dtu])

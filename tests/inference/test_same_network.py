@@ -8,7 +8,6 @@ import numpy as np
 import pytest
 import runs
 import systems
-import test_plain
 import torch
 from fine_tunings import convert, fine_tune, inferred
 from repetitions import long_only
@@ -19,7 +18,6 @@ from common.weights import read_tensors, read_weights
 from common.zoo import lora
 from common.zoo.convert import add_factors, write_factors
 from common.zoo.find import find_weights
-from mvdiff.weights import load_unet
 
 # Options that `--init` takes from the weights
 INHERITED = {
@@ -127,24 +125,6 @@ def test_a_run_that_continues_without_learning_infers_the_same(run, tmp_path, tm
     words = [*rates(run.name, 1e-30), *REPEATED[run.name].split()]
     fine_tune(tmp_path_factory, run.name, tmp_path, *words, init=run.workspace)
     assert_same(inferred(run.name, tmp_path), run.results)
-
-
-@pytest.mark.expensive
-@pytest.mark.parametrize("name", ["moge", "pi3", "mvdiff", *long_only("lbm", "stereo")])
-def test_each_file_of_plain_infers_the_same(run, tmp_path, tmp_path_factory):
-    name, out = run.name, tmp_path / "out"
-    source = run.base if name == "mvdiff" else run.workspace  # plain.py has both domains
-    convert(name, source, f"{tmp_path}/init/")
-    data = test_plain.generated(tmp_path_factory, name)
-    init = tmp_path / "init" if name == "mvdiff" else find_weights(tmp_path / "init")
-    test_plain.train(name, data, out, "--tiny", "--init", init, "--steps", 1, "--lr", 1e-30)
-    wanted = inferred(name, out)
-    file = test_plain.checkpoint_path(out)
-    assert_same(inferred(name, file), wanted)
-    if name in ("stereo", "moge"):  # the others take image sizes or batch statistics from training
-        assert_same(wanted, run.results)
-    if name == "mvdiff":  # as `--unet`, the file meets the scheduler of other weights
-        assert load_unet(file).prediction_type == load_unet(out).prediction_type
 
 
 @pytest.mark.expensive

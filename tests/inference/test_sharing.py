@@ -12,7 +12,6 @@ from importlib import import_module
 from pathlib import Path
 
 import pytest
-import test_plain
 import torch
 import yaml
 from fine_tunings import convert
@@ -310,14 +309,15 @@ def test_a_run_of_mvdiff_writes_an_official_pipeline(train, tmp_path):
 
 
 @pytest.mark.expensive
-def test_folders_of_mvdiff_that_earlier_versions_wrote_are_mended(
-    train, tmp_path, tmp_path_factory
-):
+def test_folders_of_mvdiff_that_earlier_versions_wrote_are_mended(train, tmp_path):
     old = tmp_path / "old"
-    data = tiny_data(tmp_path_factory, "mvdiff")
-    test_plain.train("mvdiff", data, old, "--tiny", "--steps", 1)
+    stored = ROOT / "tests/released/13f0513/mvdiff/plain.tar.xz"
+    shutil.unpack_archive(stored, tmp_path, filter="data")
+    (tmp_path / "plain").rename(old)
+    for part in ("vae", "image_encoder", "scheduler"):  # which the archive leaves out
+        shutil.copytree(ROOT / "mvdiff/tiny" / part, old / part)
     files = list(old.glob("*/*.safetensors"))
-    assert [read_metadata(file) for file in files] == 2 * [{"format": "pt"}]
+    assert len(files) == 2
     for file in files:
         save_file({key: value.clone() for key, value in load_file(file).items()}, file)
     out = tmp_path / "out"
@@ -625,12 +625,3 @@ def test_a_run_stores_what_it_started_from(name, train, tmp_path, publish):
     shutil.rmtree(tmp_path / "cache")
     data = shared(name, run, tmp_path / "second").data
     assert (data.license, data.base_model) == ("cc-by-nc-4.0", "owner/first")
-
-
-@pytest.mark.expensive
-@pytest.mark.parametrize("name", ["lbm", "stereo", "moge", "pi3"])
-def test_plain_starts_from_a_converted_folder(name, tmp_path):
-    convert(name, "small", tmp_path)
-    plain = import_module(f"{name}.plain")
-    model, _ = plain.initial_model(plain.TINY | {"init": str(tmp_path)})
-    torch.testing.assert_close(model.state_dict(), state_of(name, "small"))

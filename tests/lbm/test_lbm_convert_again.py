@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from common.images import write_image
-from lbm import plain
+from lbm.dataset import KubricDataset
 from lbm.readers import list_sequences, load_pickle
 from lbm.tools import data as tool
 
@@ -24,8 +24,8 @@ def test_hidden_folders_are_no_data(tmp_path):
     write_videos(tmp_path / "in", "a", ".a")
     clips, _ = tool.convert(tmp_path / "in", tmp_path / "out", 6)
     assert clips == ["a_0000"]
-    (tmp_path / "out/.trash/frames").mkdir(parents=True)
-    assert len(plain.Samples(tmp_path / "out", (16, 16), 2, 2)) == 1
+    (tmp_path / "out/kubric/.trash/frames").mkdir(parents=True)
+    assert len(KubricDataset(tmp_path / "out/kubric")) == 1
 
 
 def test_an_interrupted_first_conversion_keeps_its_clips(tmp_path, monkeypatch, capsys):

@@ -12,7 +12,7 @@ import torch.nn.functional as F
 from runs import ROOT, script
 from test_stereo_labels import origin_of, with_ramps
 
-from lbm import dataset, export, plain, train
+from lbm import dataset, export, train
 from lbm.loss import total_loss, with_balanced_visibility
 from lbm.model import LBM, Tracker
 from lbm.nets.cells import STRIDE
@@ -126,19 +126,11 @@ def output_of(tracks, visible, labels) -> dict:
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("way", ["own.yaml", "plain.py"])
-def test_an_exact_tracker_has_nothing_to_learn(converted, way, monkeypatch):
+def test_an_exact_tracker_has_nothing_to_learn(converted, monkeypatch):
     # Only the geometric augmentations remain, so that the ramps can be read
     monkeypatch.setattr(dataset, "photometric", lambda *_: None)
-    monkeypatch.setattr(plain, "jitter_colors", lambda video, _: video)
-    if way == "plain.py":
-        clips = plain.Samples(converted, plain.PUBLISHED["size"], FRAMES, 64, augment=True)
-        batch = plain.get_batch(clips, plain.PUBLISHED | {"whole_frame": True}, 0, 0)
-        weights = plain.LOSS
-    else:
-        cfg, clips = own_data(converted / "kubric")
-        batch = torch.utils.data.default_collate([clips.read(i) for i in range(4)])
-        weights = cfg.loss
+    cfg, clips = own_data(converted / "kubric")
+    batch = torch.utils.data.default_collate([clips.read(i) for i in range(4)])
     found = map(exact_tracks, batch["video"].numpy(), batch["queries"].numpy())
     tracks, visible = (torch.tensor(np.stack(it)) for it in zip(*found, strict=True))
     # On the border of the crop both answers are right
@@ -151,7 +143,7 @@ def test_an_exact_tracker_has_nothing_to_learn(converted, way, monkeypatch):
 
     def terms_at(*shift):
         out = output_of(tracks + torch.tensor(shift), visible, batch["tracks"])
-        return total_loss(out, with_balanced_visibility(out, batch, 0.8), weights)
+        return total_loss(out, with_balanced_visibility(out, batch, 0.8), cfg.loss)
 
     least = terms_at(0, 0)
     for name in ("classification", "visibility", "uncertainty", "candidates"):

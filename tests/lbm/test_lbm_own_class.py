@@ -22,7 +22,6 @@ from lbm.formats.clips import ClassClips
 from lbm.model import Tracker
 from lbm.readers import load_tracks
 from lbm.tools.data import write_sequence
-from lbm.training.refinement_ablation import refinement_of
 from lbm.weights import load_model
 
 MY_DATA = '''
@@ -385,12 +384,3 @@ def test_a_subclass_with_its_own_length_and_read_trains(tmp_path, tmp_path_facto
     monkeypatch.setattr("lbm.dataset.open_data", lambda cfg, **_: Twice(root, 0, (64, 64), 2, 8))
     output = script(*words(root, tmp_path, batch_size=4))
     assert "8 sequences" in output and "bad sample" not in output and len(logged(tmp_path)) == 2
-
-
-@pytest.mark.expensive
-def test_the_final_evaluations_bar_counts_the_videos_that_there_are(mine, monkeypatch):
-    totals = []
-    bar = lambda videos, title, total, **_: totals.append(total) or videos
-    monkeypatch.setattr(evaluation, "progress_bar", bar)
-    refinement_of(load_model("small"), f"{mine}:Clips", train.parse([])).baseline()
-    assert totals == [4]

@@ -12,7 +12,6 @@ from runs import ROOT
 
 from common.files.images import write_image
 from lbm import eval as evaluation
-from lbm import plain
 from lbm.dataset import KubricDataset
 from lbm.formats import agreement
 from lbm.model import LBM
@@ -82,12 +81,6 @@ def test_one_shared_place_means_swapped_flags_only_beside_hidden_points(others, 
     tracks = np.where(every(2)[..., None], [9.0, 9.0], others)
     tracks[0] = GRID
     assert agreement.check(VIDEO, tracks, every(2)).fault.endswith(cause)
-
-
-def test_plain_takes_no_unknown_point_for_visible(tmp_path):
-    tool.write_sequence(tmp_path / "a", VIDEO, TRACKS, SHOWN, every(5))
-    _, visible, known = plain.read_tracks(tmp_path / "a/a.npy")
-    assert np.array_equal(visible, every(5)) and np.array_equal(known, every(5))
 
 
 @pytest.mark.parametrize("kind", ["key frames", "stated", "with positions", "long occlusion"])

@@ -20,10 +20,12 @@ from unittest import mock
 import torch
 from torch.nn.modules.module import register_module_forward_pre_hook
 from torch.optim.optimizer import register_optimizer_step_pre_hook
-from torch.utils.data import DataLoader
+
+sys.path.insert(0, "")  # the version whose folder is the current one
+from common import data
 
 found = {"positions": [], "pictures": [], "network": None, "optimizer": {}}
-load = DataLoader.__iter__
+load = data.batches
 optimizers = []  # those that have taken a step
 
 
@@ -36,16 +38,17 @@ def content(value: torch.Tensor) -> bytes:
     return hashlib.sha256(value.detach().contiguous().numpy().tobytes()).digest()
 
 
-def batches(loader: DataLoader):
-    """Note the samples that a training takes."""
-    for batch in load(loader):
-        levels = []
-        for value in batch.values():
-            if isinstance(value, torch.Tensor) and value.dtype == torch.uint8 and value.ndim > 3:
-                levels.append(round(value.double().mean().item(), 3))
-        found["positions"] += batch["position"].tolist()
-        found["pictures"] += sorted(levels)
-        yield batch
+def batches(*arguments):
+    """Note the samples of the first step."""
+    for step in load(*arguments):
+        for batch in () if found["positions"] else step:
+            levels = []
+            for value in batch.values():
+                if torch.is_tensor(value) and value.dtype == torch.uint8 and value.ndim > 3:
+                    levels.append(round(value.double().mean().item(), 3))
+            found["positions"] += batch["position"].tolist()
+            found["pictures"] += sorted(levels)
+        yield step
 
 
 def before_forward(module: torch.nn.Module, inputs: tuple) -> None:
@@ -79,7 +82,7 @@ if __name__ == "__main__":
     file = Path(sys.argv[1])
     sys.argv = sys.argv[2:]
     with (
-        mock.patch.object(DataLoader, "__iter__", batches),
+        mock.patch.object(data, "batches", batches),
         register_module_forward_pre_hook(before_forward),
         register_optimizer_step_pre_hook(before_step),
     ):
