@@ -5,19 +5,26 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from torch.optim import Optimizer
+import torch
 
-from common import config, optim
-from common.command_line import add_group, check_loss_rows, follows_data, groups_naming, inside
+from common import config, optim, schedule
+from common.command_line import Idle, add_group, check_choice, check_loss_rows, check_numbers
+from common.command_line import follows_data, groups_naming, idle_encoder_rate, inherited, inside
 from common.command_line import is_overridden, number_of, only_entry, path_of, put, put_default
-from common.command_line import Idle, check_numbers, idle_entries, inherited, is_chosen, misspelt
-from common.command_line import Fault, is_in_recipe, misspelt_switches
-from common.config import Config, Given
 from common.files import storage
-from common.options import presets
+from common.options import parse as parsing
+from common.options.precedence import yield_to
+from common.options.values import Given, Options, Schema
 from common.sets.opened import RunData
 from common.training import free_sections
+from common.weights import NoRandomInit
 from common.zoo.ancestry import ancestor_of
+
+from .model import MoGe
+from .training import official_configs
+from .training.loss_table import CONFIGS, idle_terms_of_version_1, losses_for
+from .training.preserve import idle_terms
+from .weights import adopt_arguments, adopt_encoder, build_network, with_given_arguments
 
 _ALL, _TRAIN, _VAL = ".index.txt", ".train.txt", ".val.txt"  # index files written by `convert`
 _MEASURED = {"name": "own", "label_type": "sfm", "finite_depth_mask": "only_known"}
@@ -39,7 +46,24 @@ _HINTS = {
 }
 
 
-def _translate(cfg: Config) -> None:
+def parse(words: list[str], doc: str | None = None) -> Options:
+    return parsing.parse(words, doc or "", SCHEMA)
+
+
+def complete(cfg: Options, say: Callable[[str], None] = print) -> None:
+    """Fills in the options that the initial weights and the heads decide, in a new run."""
+    if cfg.init:
+        adopt_arguments(cfg)
+    else:
+        adopt_encoder(cfg, say)
+    check_choice(cfg, "data.datasets.*.finite_depth_mask", (None, "only_known"))
+    check_choice(cfg, "model.*.ffn_layer", ("mlp", "swiglu", "swiglufused"))
+    with torch.device("meta"), NoRandomInit():
+        cfg.loss = losses_for(build_network(cfg), cfg)
+
+
+def _translate(cfg: Options) -> None:
+    cfg.model = with_given_arguments(cfg.defaults.model, cfg)
     check_loss_rows(cfg)
     free_sections.check_sections(cfg)
     data = cfg.last_given("data.root")
@@ -56,9 +80,16 @@ def _translate(cfg: Config) -> None:
     if decay:
         _set_decay(cfg, decay)
     cfg.freeze_encoder = config.fit(cfg.freeze_encoder, False, "freeze_encoder")
+    if isinstance(cfg.preserve, str):
+        cfg.preserve = [cfg.preserve]
+    sizes = "data.image_sizes", "data.aspect_ratio_range", "data.datasets.*.aspect_ratio_range"
+    yield_to(cfg, "data.match_aspect", *sizes)
+    yield_to(cfg, "data.whole_frame", "data.center_augmentation")
+    official_configs.translate(cfg)
+    schedule.check_schedule(cfg.lr_scheduler, len(cfg.optimizer.params), cfg.steps or 1)
 
 
-def _set_data(cfg: Config, data: Given) -> None:
+def _set_data(cfg: Options, data: Given) -> None:
     key = only_entry(cfg, data, _MEASURED)
     if is_overridden(cfg, data, f"{key}.path"):
         return
@@ -85,7 +116,7 @@ def _set_data(cfg: Config, data: Given) -> None:
             put(cfg, data, "val.datasets", [])
 
 
-def _set_val(cfg: Config, val: Given) -> None:
+def _set_val(cfg: Options, val: Given) -> None:
     if val.value is None:
         put(cfg, val, "val.datasets", [])
         return
@@ -105,22 +136,20 @@ def _listed(root: str, index: str) -> set[str]:
     return {line.strip() for line in lines} - {""}
 
 
-def _set_rate(cfg: Config, rate: Given) -> None:
+def _set_rate(cfg: Options, rate: Given) -> None:
     groups = cfg.optimizer.params
     first = groups[0].get("params") or {}
     has_factors = optim.chosen(f"{_LAYER}.lora_A.weight", first) and optim.chosen("neck", first)
-    if has_factors and not optim.chosen(f"{_LAYER}.weight", first):  # as in own.yaml's `base`
+    if has_factors and not optim.chosen(f"{_LAYER}.weight", first):  # as in own.yaml
         first["exclude"] = [*first.get("exclude", []), "*backbone.*"]
 
-    number = _group_of_resumed_run(cfg, number_of(rate))
-    if number is None:
-        number = _encoder_group(cfg)
+    number = _encoder_group(cfg)
     if number == len(groups):
         add_group(cfg, ["*backbone.*"])
     put(cfg, rate, f"optimizer.params.{number}.lr", number_of(rate))
 
 
-def _encoder_group(cfg: Config) -> int:
+def _encoder_group(cfg: Options) -> int:
     """Returns the index of the encoder's group in `optimizer.params`.
 
     If the encoder has no group yet, returns the index that a new group would get.
@@ -141,34 +170,13 @@ def _names_encoder(pattern: str) -> bool:
     return any(word in pattern for word in words) and "output_projections" not in pattern
 
 
-def _group_of_resumed_run(cfg: Config, rate: float) -> int | None:
-    """Returns the index of the parameter group that `encoder_lr` set to `rate` in the resumed run.
-
-    Versions 0.10 and 0.11 chose that group by different rules. Returns None for a new run, for a
-    run of a later version, or if the stored config does not identify the group.
-    """
-    run = presets.resumed_run(cfg, config.read)
-    stored = config.find(run.options, "optimizer.params") if run else None
-    if run is None or run.first_format > 6 or not isinstance(stored, list):
-        return None
-    groups = cfg.optimizer.params
-    if len(stored) == len(groups) + 1 and stored[-1].get("params") == {"include": ["*backbone.*"]}:
-        return len(groups)
-    if len(stored) != len(groups):
-        return None
-    # Skip group 0 if --lr has set its learning rate
-    numbers = range(1 if cfg.last_given("optimizer.params.0.lr") else 0, len(groups))
-    changed = [i for i in numbers if groups[i].get("lr") != stored[i].get("lr") == rate]
-    return changed[0] if len(changed) == 1 else None
-
-
-def _set_decay(cfg: Config, decay: Given) -> None:
+def _set_decay(cfg: Options, decay: Given) -> None:
     for number, group in enumerate(cfg.optimizer.params):
         section = f"optimizer.params.{number}" if "weight_decay" in group else "optimizer"
         put(cfg, decay, f"{section}.weight_decay", number_of(decay))
 
 
-def check_encoder(model: Any, cfg: Config) -> None:
+def check_encoder(model: MoGe, cfg: Options) -> None:
     """Raises ValueError if the encoder is trainable although an option requires it to be frozen."""
     if not any(weight.requires_grad for weight in model.backbone.parameters()):
         return
@@ -179,45 +187,10 @@ def check_encoder(model: Any, cfg: Config) -> None:
         raise ValueError(f"checkpointing=features needs a frozen encoder: {remedy}")
 
 
-def warn_of_idle_rate(cfg: Config, optimizer: Optimizer, warn: Callable[[str], None]) -> None:
-    """Warns if the user sets `lr`, but its parameter group is frozen, as with LoRA."""
-    rate = cfg.last_given("optimizer.params.0.lr")
-    if (
-        rate
-        and is_chosen(cfg, rate)
-        and all(group.get("entry") for group in optimizer.param_groups)
-    ):
-        remedy = "--encoder_lr sets the learning rate of the encoder and its LoRA adapter"
-        warn(f"WARNING: --lr has no effect because its parameter group is frozen: {remedy}")
-
-
-def warn_of_single_rate(cfg: Config, model: Any, warn: Callable[[str], None]) -> None:
-    """Warns if the encoder trains at the decoder's learning rate.
-
-    This happens with `--init base` and an older own.yaml that defines only one parameter group.
-    """
-    trains = not cfg.lora and any(weight.requires_grad for weight in model.backbone.parameters())
-    if trains and cfg.init_section == "base" and len(cfg.optimizer.params) == 1:
-        fault = f"the encoder trains at the decoder's learning rate, {cfg.optimizer.params[0].lr:g}"
-        warn(f"WARNING: {fault}: set --encoder_lr 1e-6, or --freeze_encoder")
-
-
-def warn_of_low_resolution(
-    cfg: Config, model: Any, last_step: int, warn: Callable[[str], None]
-) -> None:
-    """Warns if the schedule ends before training reaches the validation resolution."""
-    fewest, most = model.num_tokens_range
-    steps = cfg.low_resolution_training_steps
-    lengths = [it.value for it in cfg.given if it.key == "steps" and not it.typed]
-    is_intended = steps in lengths  # a recipe that sets both to the same number, as for `base`
-    if fewest < most and steps and cfg.steps <= steps + 1 and not is_intended:
-        fault = f"all steps use {fewest} tokens, but validation and infer.py use {most}"
-        warn(f"WARNING: {fault}: set low_resolution_training_steps ({steps}) below {cfg.steps}")
-
-
-def idle_options(cfg: Config, model: Any, sets: RunData) -> Iterator[Idle]:
-    """Yields (option patterns, reason) for options that have no effect. See `warn_of_idle`."""
-    yield from idle_entries(cfg)
+def idle_options(cfg: Options, model: MoGe, sets: RunData) -> Iterator[Idle]:
+    """Yields (option patterns, reason) for options that have no effect. See `refuse_idle`."""
+    yield from idle_encoder_rate(cfg, model.backbone)
+    yield from _idle_rates(cfg)
     if cfg.data.image_sizes:
         yield "data.area_range data.*aspect_ratio_range", "data.image_sizes is not null"
     fewest, most = model.num_tokens_range
@@ -227,6 +200,8 @@ def idle_options(cfg: Config, model: Any, sets: RunData) -> Iterator[Idle]:
     if cfg.data.replay and cfg.data.replay_from == "generated":
         used.add("synthetic")
     yield from free_sections.idle_losses(cfg, used)
+    yield from idle_terms(cfg)
+    yield from idle_terms_of_version_1(cfg, model)
     if getattr(model, "scale_head", None) is None:
         terms = config.flatten({"loss": {label: cfg.loss.get(label) for label in sorted(used)}})
         keys = [key.removesuffix(".function") for key in terms if terms[key] == "metric_scale_loss"]
@@ -235,25 +210,43 @@ def idle_options(cfg: Config, model: Any, sets: RunData) -> Iterator[Idle]:
     yield from free_sections.idle_in_schedule(cfg.lr_scheduler)
     yield from free_sections.idle_in_groups(cfg, model)
     sizes = cfg.model.get("encoder_options") or {}
-    if {"embed_dim", "depth", "num_heads"} <= sizes.keys() and cfg.last_given("model.encoder"):
-        fault = "no effect on the encoder's size: set model.encoder_options.embed_dim and so on"
-        yield Fault("model.encoder", fault)
-    label = cfg.last_given("data.replay_label_type")
-    if label and not cfg.data.replay and not is_in_recipe(cfg, label):
-        yield label.key, "data.replay is 0"
-    holes = "null (pixels without depth count as valid)"
-    yield from misspelt(cfg, "data.datasets.*.finite_depth_mask", ("only_known", None), holes)
-    yield from misspelt(cfg, "model.*.ffn_layer", ("mlp", "swiglufused"), "swiglufused")
-    yield from misspelt_switches(cfg, "freeze_encoder")
+    is_sized = {"embed_dim", "depth", "num_heads"} <= sizes.keys()
+    if is_sized and cfg.last_given("model.encoder") and not cfg.model.encoder.endswith("_reg"):
+        yield "model.encoder", "model.encoder_options has the size: set its embed_dim and so on"
+    for number, entry in enumerate(cfg.data.datasets):
+        key = f"data.datasets.{number}"
+        if entry.get("weight") == 0:
+            yield f"{key}.path", f"{key}.weight is 0"
+    if not cfg.data.replay:
+        yield "data.replay_label_type", "data.replay is 0"
 
 
-def _required(cfg: Config) -> list[str]:
+def _idle_rates(cfg: Options) -> Iterator[Idle]:
+    """The rates of groups that the schedule holds at 0, as it does the encoder's at first."""
+    steps = [cfg.steps - 1, *range(0, cfg.steps, cfg.steps // 1000 + 1)]
+    factor = partial(schedule.lr_factor, cfg.lr_scheduler, steps=cfg.steps, sequential_restart=True)
+    for number in range(len(cfg.optimizer.params)):
+        if not any(factor(step, group=number) for step in steps):
+            keys = f"optimizer.params.{number}.lr"
+            if number == _encoder_group(cfg):
+                keys += " encoder_lr"
+            yield keys, f"lr_scheduler holds this rate at 0 in all {cfg.steps} steps"
+
+
+def _required(cfg: Options) -> list[str]:
     keys = ["image_augmentation", "fov_range_absolute", "fov_range_relative"]
     if not cfg.data.image_sizes:
         keys += ["area_range", "aspect_ratio_range"]
     return inherited(cfg, keys)
 
 
-_ancestor = partial(ancestor_of, folder=Path(__file__).parent)
-_KEYS = ("data.root", "val.root", "encoder_lr", "weight_decay")
-SHARED = config.Shared(_KEYS, _translate, _HINTS, _ancestor, _required)
+SCHEMA = Schema(
+    CONFIGS / "default.yaml",
+    _translate,
+    shorthands=("data.root", "val.root", "encoder_lr", "weight_decay", "checkpoint_every"),
+    free=("data.datasets", "val.datasets", "model", "loss", "optimizer", "lr_scheduler"),
+    counts=("steps",),
+    required=_required,
+    answers=_HINTS,
+    ancestor_of=partial(ancestor_of, folder=Path(__file__).parent),
+)

@@ -16,7 +16,7 @@ train="python moge/train.py --config moge/configs/base.yaml"
 $train
 $train --config moge/configs/base_encoder.yaml \
     --model.num_tokens_range "[336,336]" --model.encoder.encoder_options.trained_blocks 2
-$train --init workspace/moge_encoder --workspace workspace/moge_last --steps 110 --ema_warmup true \
+$train --init workspace/moge_encoder --workspace workspace/moge_last --steps 110 \
     --model.num_tokens_range "[336,640]" --data.image_sizes "[[224,168],[322,112],[168,224]]" --data.samples 880 \
     --optimizer.params.0.lr 1e-4
 # LoRA factors in the whole encoder

@@ -14,5 +14,4 @@ lr_scheduler:
   type: LambdaLR
   params: {lr_lambda: "min((epoch + 1) / 30, 1) * max(0.01, min(1, 3 * (1 - epoch / steps)))"}
 steps: 1700
-ema_warmup: true
 validate_every: 150

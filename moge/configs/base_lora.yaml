@@ -20,5 +20,4 @@ optimizer:
 steps: 1000
 low_resolution_training_steps: 500
 seed: 5
-ema_warmup: true
 validate_every: 0

@@ -6,6 +6,7 @@ random sampling stay eager.
 """
 
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from functools import cache
 from typing import Any
 
@@ -13,26 +14,31 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
-from common.config import Config
+from common.log import Logger
+from common.options.values import Options
 from common.runtime import scope
-from common.state import TrainState
 from common.training.compiling import can_compile, report_failures
 
+from ..model import MoGe
+from ..nets.regions import running
 
-def compile_regions(state: TrainState, cfg: Config, tell: Callable[[str], None]) -> None:
-    """Compiles the encoder's blocks and the `@region` functions if `cfg.compile` is enabled.
 
-    tell: the logging function. It is also called later in the run if compilation fails.
-    """
-    if not (cfg.compile and can_compile(tell)):
+def speed_up(model: MoGe, cfg: Options, log: Logger) -> None:
+    """Compiles the encoder's blocks in place, if `cfg.compile` is on. Call this before DDP."""
+    if not (cfg.compile and can_compile(log.text)):
         return
-    report_failures(tell)
+    report_failures(log.text)
     # Each kind of alignment and each loss setting needs a graph, which exceeds the default limit
     scope.set_attribute(torch._dynamo.config, "cache_size_limit", 64)
-    for block in state.model.backbone.blocks:  # type: ignore
+    for block in model.backbone.blocks:
         block.compile(dynamic=True)
-    state.run_region = _run_compiled  # train_step runs the losses with it
-    tell("compile: on, for the encoder's blocks and the losses")
+    log.text("compile: on, for the encoder's blocks and the losses")
+
+
+def compiled_losses(cfg: Options) -> AbstractContextManager[None]:
+    """A block in which the `@region` functions run compiled, if `cfg.compile` is on."""
+    is_on = cfg.compile and can_compile(lambda reason: None)  # `speed_up` has logged it
+    return running(_run_compiled if is_on else None)
 
 
 def _run_compiled(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:

@@ -6,7 +6,9 @@ group a name and a type. Options that are merely renamed are in configs/aliases.
 
 import math
 
+from common.command_line import put
 from common.config import Config
+from common.options.values import Options
 
 from ..weights import NO_MOGE3, has_refiner
 
@@ -14,7 +16,7 @@ _TERM_KEYS = ("function", "weight", "params")
 _AMP_OF = {"fp32": "off", "tf32": "off", "mixed_bf16": "bf16", "mixed_fp16": "fp16"}
 
 
-def translate(cfg: Config) -> None:
+def translate(cfg: Options) -> None:
     """Converts `cfg` in place to the format of configs/default.yaml.
 
     Raises ValueError if `cfg` describes MoGe-3.
@@ -25,24 +27,28 @@ def translate(cfg: Config) -> None:
     for label, row in cfg.loss.items():
         if row and any(_is_group(entry) for entry in row.values()):
             cfg.loss[label] = _ungrouped(row)
-    _lift_type(cfg.optimizer)
-    if cfg.amp in ("fp32", "tf32") and "allow_tf32" not in cfg.typed:
+    _lift_type(cfg)
+    _fit_saving(cfg)
+    if cfg.amp in ("fp32", "tf32") and not cfg.is_typed("allow_tf32"):
         cfg.allow_tf32 = cfg.amp == "tf32"
     cfg.amp = _AMP_OF.get(cfg.amp, cfg.amp)
 
 
-def fit_saving(cfg: Config, words: list[str]) -> None:
+def _fit_saving(cfg: Options) -> None:
     """Makes `save_every` a divisor of `keep_every` if the command line has --checkpoint_every.
 
     In the official trainer, that option saves checkpoints. Here it maps to `keep_every`, which can
     only keep a checkpoint that `save_every` has written.
     """
-    names = [word.partition("=")[0].removeprefix("--").replace("-", "_") for word in words]
-    if "checkpoint_every" not in names or not cfg.keep_every:
+    option = cfg.last_given("checkpoint_every")
+    if not option:
+        return
+    put(cfg, option, "keep_every", option.value)
+    if not (option.typed and cfg.keep_every):
         return
     if cfg.save_every and cfg.keep_every % cfg.save_every == 0:
         return
-    rolling = cfg.save_every if "save_every" in cfg.typed else 0
+    rolling = cfg.save_every if cfg.is_typed("save_every") else 0
     cfg.save_every = math.gcd(rolling or 0, cfg.keep_every)
 
 
@@ -94,16 +100,18 @@ def _update(term: dict, change: dict) -> None:
         term[key] = value
 
 
-def _lift_type(optimizer: Config) -> None:
+def _lift_type(cfg: Options) -> None:
     """Moves the parameter groups' `type` to `optimizer.type`, unless the command line sets that.
 
     Also drops the groups' names, because the log identifies a group by its patterns.
     """
+    optimizer = cfg.optimizer
     types = []
     for group in optimizer.params:
         group.pop("name", None)
         types.append(group.pop("type", optimizer.get("type")))
-    if "type" in optimizer.typed:
+    option = cfg.last_given("optimizer.type")
+    if option and option.typed:
         return
     remedy = "choose one for all groups, as in --optimizer.type AdamW"
     if not types or None in types:
