@@ -2,21 +2,33 @@
 
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any
 
 from common import config
-from common.command_line import Fault, Idle, check_numbers, misspelt, put
-from common.config import Config
-from common.options import presets
-from common.options.usual import Usual
-from common.resume.saved import Saved
+from common.command_line import Idle, check_choice, check_numbers, put
+from common.options import parse as parsing
+from common.options.values import NULLABLE, Options, Schema
 from common.sets.user_set import is_class
+from common.weights import read_weights
 from common.zoo.ancestry import ancestor_of
 
+from .model import UNet
 from .readers import lacks_normals
-from .training import old_runs
-from .weights import folder_of, unet_file
+from .weights import PARTS, folder_of, read_config, unet_file, weights_file, weights_folders
 
+WEIGHT_OPTIONS = [*(f"parts.{part}" for part in PARTS), "from_scratch"]  # fixed in a run, as `init`
+_SCHEDULES = ("constant", "constant_with_warmup", "linear", "cosine", "cosine_with_restarts")
+_CHOICES = {
+    "data.pred_type": ("mix", "joint", "normal", "color"),
+    "data.clip_resize": ("pil", "tensor_noaa"),
+    "noise.timestep_sharing": ("group", "row", "object"),
+    "noise.cond_latent": ("mode", "sample"),
+    "noise.drop_rule": ("separate", "both"),
+    "noise.drop_type": ("drop_as_a_whole", "drop_joint", "drop_independent"),
+    "loss.snr_rule": ("seed", "paper", "wonder3d"),
+    "lr_scheduler": (*_SCHEDULES, "polynomial"),
+}
+_NULLABLE = ("steps", "warmup_steps", "val.*objects", "val.first", "loss.snr_gamma")
+_NULLABLE += ("noise.offset", "noise.perturbation", "model.num_views")
 _IMAGE_SIZE = "train_dataset.img_wh"
 _CROSS_DOMAIN = "*joint*"  # the attention layers between the colour and normal domains
 _HINTS = {
@@ -33,109 +45,111 @@ _HINTS = {
 }
 
 
-def _translate(cfg: Config) -> bool:
-    assumes_resume = old_runs.keep_init(cfg)
+def parse(words: list[str], doc: str | None = None) -> Options:
+    return parsing.parse(words, doc or "", SCHEMA)
+
+
+def complete(cfg: Options, warn: Callable[[str], None] = print) -> None:
+    """Fills in the options that the data and the initial weights decide, in a new run."""
+    check_choice(cfg, "data.crop", ("center", "random", None))
+    init = cfg.last_given("init")
+    if weights_file(cfg) and init and init.value:  # the file has only a UNet: keep the other parts
+        cfg.init = init.value
+    _fit_to_colours(cfg, warn)
+    _adopt_views(cfg)
+
+
+def _translate(cfg: Options) -> None:
+    if cfg.model.num_views is None:  # as in Wonder3D's files
+        cfg.model.num_views = cfg.defaults.model.num_views
+    if cfg.amp == "no":
+        cfg.amp = "off"
+    if isinstance(cfg.data.crop, bool):  # center_crop
+        cfg.data.crop = "center" if cfg.data.crop else "random"
+    cfg.save_every = cfg.save_every or 0
+    cfg.validate_every = cfg.validate_every or 0
+    is_unset = cfg.data.pred_type == "mix" and not (cfg.debug or cfg.last_given("data.pred_type"))
+    if is_unset and cfg.model.cd_attention_mid:  # as in Wonder3D's config of stage 2
+        cfg.data.pred_type = "joint"
     _take_image_size(cfg)
     val = cfg.last_given("val.root")
     if val and val.name == "val" and val.value is None:
         put(cfg, val, "val.objects", 0)
     elif val and val.name == "val" and cfg.val.objects == 0:
         put(cfg, val, "val.objects", cfg.defaults.val.objects)
+
     check_numbers(cfg, "data.max_objects")
-    return assumes_resume
+    for key, choices in _CHOICES.items():
+        check_choice(cfg, key, choices)
+    if cfg.lora and cfg.trainable_modules:
+        raise ValueError("lora and trainable_modules are mutually exclusive: set only one")
 
 
-def _take_image_size(cfg: Config) -> None:
-    """Sets `data.resolution` from the official Wonder3D option `img_wh`.
-
-    Does nothing when resuming a run from a version that ignored `img_wh`.
-    """
+def _take_image_size(cfg: Options) -> None:
+    """Sets `data.resolution` from the official Wonder3D option `img_wh`."""
     size = cfg.ignored.get(_IMAGE_SIZE)
     is_square = isinstance(size, list) and len(size) == 2 and size[0] == size[1]
-    if not is_square or size[0] == cfg.data.resolution or cfg.last_given("data.resolution"):
-        return
-    run = presets.resumed_run(cfg, config.read)
-    if run is None or run.first_format >= 9:
-        config.assign(cfg, "data.resolution", size[0], cfg.free_sections)
+    if is_square and not cfg.last_given("data.resolution"):
+        cfg.data.resolution = config.fit(size[0], cfg.defaults.data.resolution, _IMAGE_SIZE)
         del cfg.ignored[_IMAGE_SIZE]
 
 
-def _usual(cfg: Config) -> Usual:
-    masks = "mask files are used where they exist, and otherwise the alpha channel"
-    revision = None, "pass --init OWNER/NAME@REVISION"
-    usual = {
-        _IMAGE_SIZE: ([cfg.data.resolution] * 2, "images are square: set data.resolution"),
-        "scale_input_latents": (True, "the input's latent is always scaled"),
-        "use_8bit_adam": (False, "the optimizer is AdamW; to save memory, set lora"),
-        "revision": revision,
-        "non_ema_revision": revision,
-        "variant": (None, "name the variant's files in parts.unet, parts.vae and so on"),
-        "random_flip": (False, "flipping the views would break their geometry"),
-        "read_mask": (True, masks),
-        "train_dataset.read_mask": (True, masks),
-        "train_dataset.mix_color_normal": (cfg.data.pred_type == "mix", "set data.pred_type"),
-        "validation_dataset.root_dir": (cfg.val.root or cfg.data.root, "set val.root"),
-    }
-    if not cfg.trainable_modules:  # the second stage adds no input channels
-        zero = "new input channels always start at zero"
-        usual["unet_from_pretrained_kwargs.zero_init_conv_in"] = True, zero
-    return usual
-
-
-def fit_to_colours(cfg: Config, saved: Saved | None, warn: Callable[[str], None]) -> None:
+def _fit_to_colours(cfg: Options, warn: Callable[[str], None]) -> None:
     """Switches to colour-only training if `--data` has no normals.
 
     The output of `tools/data.py convert` is one such data set.
     """
-    if cfg.data.pred_type not in ("joint", "mix") or "pred_type" in cfg.data.typed:
+    if cfg.data.pred_type not in ("joint", "mix") or cfg.is_typed("data.pred_type"):
         return
     if cfg.debug or cfg.data.cache or cfg.data.root is None or is_class(cfg.data.root):
         return
-    if saved and saved.resumes:
-        applies = saved.record.options.get("data.pred_type") == "color"
-    else:
-        applies = any(option.name == "data" for option in cfg.given)
-    if not (applies and lacks_normals(cfg.data.root)):
+    if not (any(option.name == "data" for option in cfg.given) and lacks_normals(cfg.data.root)):
         return
     cfg.data.pred_type = "color"
-    for key in {"cd_attention_mid", "cd_attention_last"} - cfg.model.typed:
-        cfg.model[key] = False
+    for key in ("cd_attention_mid", "cd_attention_last"):
+        if not cfg.is_typed(f"model.{key}"):
+            cfg.model[key] = False
     if _CROSS_DOMAIN not in cfg.init_allow:
         cfg.init_allow = [*cfg.init_allow, _CROSS_DOMAIN]
     result = "training colours only (data.pred_type=color), without cross-domain attention"
     warn(f"WARNING: {cfg.data.root} has no normals: {result}")
 
 
-def idle_options(cfg: Config, unet: Any) -> Iterator[Idle]:
-    """Yields (option patterns, reason) for options that have no effect. See `warn_of_idle`."""
-    if cfg.val.objects == 0:
+def _adopt_views(cfg: Options) -> None:
+    """Takes the views and their attention from the initial weights, unless the config sets them."""
+    if file := weights_file(cfg):
+        stored = read_weights(unet_file(file))[1].get("config") or {}
+    elif cfg.from_scratch or cfg.parts.unet_config:
+        return
+    else:
+        stored = read_config(weights_folders(cfg)["unet"], "unet")
+    keys = ["num_views", "multiview_attention", "sparse_mv_attention"]
+    keys += ["cd_attention_last"] if cfg.data.pred_type == "joint" else []
+    for key in keys:
+        if stored.get(key) is not None and not cfg.last_given(f"model.{key}"):
+            cfg.model[key] = stored[key]
+
+
+def idle_options(cfg: Options, model: UNet) -> Iterator[Idle]:
+    """Yields (option patterns, reason) for options that have no effect. See `refuse_idle`."""
+    if cfg.val.root and not cfg.val.objects:
         yield "val.root", "val.objects is 0"
-    if not any(weight.requires_grad for weight in unet.class_embedding.parameters()):
+    if not any(weight.requires_grad for weight in model.class_embedding.parameters()):
         yield "camera_lr", "the camera embedding is frozen"
     if not (cfg.noise.drop_conditions and cfg.noise.drop_rate):
         yield "noise.drop_rule noise.drop_type", "no condition is dropped"
-    if not cfg.noise.drop_conditions:
+    if cfg.noise.drop_rate and not cfg.noise.drop_conditions:
         yield "noise.drop_rate", "noise.drop_conditions is off"
     if cfg.noise.one_step:
         yield "noise.timestep_sharing", "noise.one_step trains a single time step"
-        if cfg.loss.snr_rule != "paper" and (cfg.loss.snr_gamma is None or cfg.loss.snr_gamma > 1):
+        if cfg.loss.snr_rule != "paper" and (cfg.loss.snr_gamma or 0) > 1:
             yield "loss.snr_gamma", "noise.one_step trains a single time step, whose weight is 1"
-    elif cfg.prediction_type == "sample" and cfg.loss.snr_gamma is not None:
-        fault = "the value sample, which gets epsilon's Min-SNR weights: set loss.snr_gamma=null"
-        yield Fault("prediction_type", fault)
-    yield from misspelt(cfg, "data.crop", ("center", "random", None), "random")
-    if cfg.lr_scheduler == "cosine_with_restarts":
-        yield Fault("lr_scheduler", "no restarts: cosine_with_restarts is one cycle, as is cosine")
     if cfg.loss.snr_gamma is None:
         yield "loss.snr_rule", "loss.snr_gamma is null"
-    if not cfg.model.multiview_attention:
+    if cfg.model.sparse_mv_attention and not cfg.model.multiview_attention:
         yield "model.sparse_mv_attention", "model.multiview_attention is off"
-    if cfg.lr_scheduler == "constant":
-        yield "warmup_steps", "lr_scheduler is constant"
-
-
-def _required(cfg: Config) -> list[str]:
-    return ["betas", "val.guidance"]
+    if cfg.warmup_steps != 0 and cfg.lr_scheduler == "constant":
+        yield "warmup_steps", "lr_scheduler is constant: choose constant_with_warmup"
 
 
 def _ancestor(name: str) -> str:
@@ -144,4 +158,12 @@ def _ancestor(name: str) -> str:
     return ancestor_of(name, Path(__file__).parent, unet_file)
 
 
-SHARED = config.Shared((), _translate, _HINTS, _ancestor, _required, _usual)
+SCHEMA = Schema(
+    Path(__file__).parent / "configs" / "default.yaml",
+    _translate,
+    nullable=(*NULLABLE, *_NULLABLE),
+    counts=("val.batch_size",),
+    required=lambda cfg: ["betas", "val.guidance"],
+    answers=_HINTS,
+    ancestor_of=_ancestor,
+)

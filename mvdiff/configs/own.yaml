@@ -15,6 +15,7 @@ workspace: workspace/mvdiff_own
 workers: 2
 save_every: 500
 validate_every: 250
+with_lora: {lr: 2.0e-4}                # overrides for `--lora`, whose factors start at 0
 small: &small                          # overrides for `--init small`, which needs no GPU
   data: {resolution: 64, background: white, replay: 0.5}
   val: {train_objects: 0, steps: 5, guidance: [1.0]}
@@ -29,6 +30,7 @@ small: &small                          # overrides for `--init small`, which nee
   checkpointing: false
   workers: 1
   validate_every: 100
+  with_lora: {lr: 1.0e-3}
 base:                                  # overrides for `--init base`
   <<: *small
   val: {train_objects: 0, steps: 1, guidance: [1.0]}

@@ -9,7 +9,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from common.files import pickled
 from common.weights import read_tensors
 
 Distance = Callable[[Tensor, Tensor], Tensor]  # two batches (N, 3, H, W) in [0, 1] -> (N,)
@@ -32,8 +31,6 @@ def load_lpips(device: torch.device) -> Distance:
         raise ValueError("LPIPS needs an optional package: pip install lpips") from None
     cache = Path(torch.hub.get_dir()) / "checkpoints"
     remedy = f"put torchvision's {_VGG} into {cache}"
-    if not (pickled.is_safe() or (cache / _VGG).exists()):
-        raise ValueError(f"LPIPS downloads VGG-16, and {pickled.RISK}: upgrade it, or {remedy}")
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore", UserWarning)  # lpips uses old torchvision arguments

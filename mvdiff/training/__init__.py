@@ -1,1 +1,1 @@
-"""Helpers for train.py: compilation, training noise, final evaluation, and resuming runs."""
+"""Helpers for train.py: data sets, training noise, compilation, and the folder pipeline/."""

@@ -1,19 +1,16 @@
 """Applies torch.compile to the UNet, for `compile=true`. The frozen encoders stay eager."""
 
-from collections.abc import Callable
-
-from common.config import Config
-from common.state import TrainState
+from common.log import Logger
+from common.options.values import Options
 from common.training.compiling import can_compile, report_failures
 
+from ..model import UNet
 
-def compile_regions(state: TrainState, cfg: Config, tell: Callable[[str], None]) -> None:
-    """Compiles the UNet if `cfg.compile` is enabled.
 
-    tell: the logging function. It is also called later in the run if compilation fails.
-    """
-    if not (cfg.compile and can_compile(tell)):
+def speed_up(model: UNet, cfg: Options, log: Logger) -> None:
+    """Compiles `model` in place. Call this after copying it for the EMA, and before DDP."""
+    if not (cfg.compile and can_compile(log.text)):
         return
-    report_failures(tell)
-    state.model.compile()
-    tell("compile: on, for the UNet")
+    report_failures(log.text)
+    model.compile()
+    log.text("compile: on, for the UNet")
