@@ -78,7 +78,7 @@ def build_validation(
         measures=MEASURES,
         score=lambda scored, drawn: validate(run, scored, cfg, drawn, log.text),
         sheet=_SHEET,
-        eval_options=_eval_options(sets.held_out[0], cfg) if sets.held_out else [],
+        eval_options=[_eval_options(source, cfg) for source in sets.held_out],
         baseline=("SGBM (OpenCV)", lambda scored: validate(sgbm, scored, cfg)),
         noun="pair",
     )
