@@ -9,12 +9,13 @@ from test_moge_loss import TABLE, make_batch
 from torch._dynamo.testing import CompileCounter
 
 from common.log import Logger
-from moge import train
+from common.optim import make_ema
+from common.skips import Skips
+from moge import command_line, train
 from moge.loss import total_loss
 from moge.nets.regions import region, running
-from moge.training.compiling import compile_regions
+from moge.training.compiling import compiled_losses, speed_up
 from moge.training.loss_table import CONFIGS
-from moge.weights import build_model
 
 pytestmark = pytest.mark.torch_from("2.14")  # older compilers lack the settings used here
 
@@ -44,7 +45,7 @@ SMALL = {
 
 @pytest.fixture(autouse=True)
 def fresh_compiler():
-    """compile_regions changes these settings for the rest of the process."""
+    """speed_up changes these settings for the rest of the process."""
     import torch._functorch.config
 
     torch.compiler.reset()
@@ -57,9 +58,9 @@ def fresh_compiler():
 
 
 def small_run(version: str, *words: str):
-    """(state, cfg) of a published recipe, with a tiny network and few patches."""
+    """(model, cfg) of a published recipe, with a tiny network and few patches."""
     small = [*SMALL[version], "model.num_tokens_range=[12,40]", "allow_random_backbone=true"]
-    cfg = train.parse(["--config", str(CONFIGS / f"{version}.json"), *small, *words])
+    cfg = command_line.parse(["--config", str(CONFIGS / f"{version}.json"), *small, *words])
     cfg.low_resolution_training_steps = 10  # token counts begin to vary after the ten steps
     for row in cfg.loss.values():
         for term in row.values():
@@ -70,7 +71,13 @@ def small_run(version: str, *words: str):
             if "align_resolution" in params:
                 params["align_resolution"] = 2 + params["align_resolution"] // 4
     torch.manual_seed(0)
-    return train.build_state(build_model(cfg), cfg, Logger("unused", main=False)), cfg
+    return train.build_model(cfg, {}, Logger("unused")), cfg
+
+
+def stepper(model, cfg, log, ema=None):
+    """Returns take_step(batches, step)."""
+    parts = [train.build_optimizer(model, cfg)], torch.amp.GradScaler(enabled=False), Skips(1, log)
+    return lambda batches, step: train.train_step(model, batches, *parts, step, 99, cfg, log, ema)
 
 
 def micro_batch(labels: list[str], height: int, width: int) -> dict:
@@ -98,13 +105,13 @@ def test_a_region_is_handed_to_the_runner_only_inside_the_block():
 
 
 def test_nothing_is_compiled_by_default():
-    state, cfg = small_run("v1")
-    told = []
-    compile_regions(state, cfg, told.append)
+    model, cfg = small_run("v1")
+    log = Logger("unused")
+    speed_up(model, cfg, log)
     counter = CompileCounter()
     with torch.compiler.set_stance(force_backend=counter):
-        train.train_step(state.model, [micro_batch(["lidar"], 40, 52)], state, cfg, 0)
-    assert (counter.frame_count, told) == (0, [])
+        stepper(model, cfg, log)([micro_batch(["lidar"], 40, 52)], 0)
+    assert (counter.frame_count, log.early_lines) == (0, [])
 
 
 @pytest.mark.slow
@@ -113,9 +120,11 @@ def test_no_new_graph_after_ten_steps():
     counter = CompileCounter()
     draw = random.Random(0)
     for version in ("v1", "v2"):
-        state, cfg = small_run(version, "compile=true")
-        told = []
-        compile_regions(state, cfg, told.append)
+        model, cfg = small_run(version, "compile=true")
+        ema = make_ema(model)
+        log = Logger("unused")
+        speed_up(model, cfg, log)
+        take_step = stepper(model, cfg, log, ema)
         kinds = [label for label, row in cfg.loss.items() if row]
         graphs = [counter.frame_count]
         with torch.compiler.set_stance(force_backend=counter):
@@ -127,35 +136,35 @@ def test_no_new_graph_after_ten_steps():
                     batches.append(micro_batch(draw.choices(kinds, k=2), height, width))
                 if step == 12:
                     batches[0]["depth"][:] = torch.nan
-                train.train_step(state.model, batches, state, cfg, step)
+                take_step(batches, step)
                 graphs.append(counter.frame_count)
-            for model in (state.ema, copy.deepcopy(state.model)):  # validation, and a teacher
-                model.infer(torch.rand(3, 30, 50))
+            for other in (ema, copy.deepcopy(model)):  # validation, and a teacher
+                other.infer(torch.rand(3, 30, 50))
         assert graphs[0] < graphs[10] == counter.frame_count
-        assert told == ["compile: on, for the encoder's blocks and the losses"]
+        assert log.early_lines == ["compile: on, for the encoder's blocks and the losses"]
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
 def test_inductor_agrees_with_eager():
     """The graphs of the first batch also serve the second, which has other sizes."""
-    state, cfg = small_run("v2", "compile=true")
-    eager = copy.deepcopy(state.model)
-    told = []
-    compile_regions(state, cfg, told.append)
+    model, cfg = small_run("v2", "compile=true")
+    eager = copy.deepcopy(model)
+    log = Logger("unused")
+    speed_up(model, cfg, log)
 
-    def losses_and_gradients(runner, labels, *size):
+    def losses_and_gradients(context, labels, *size):
         out, batch = make_batch(labels, *size)
         torch.manual_seed(0)
-        with running(runner):
+        with context:
             losses = total_loss(out, batch, TABLE)
         return losses, torch.autograd.grad(losses["loss"], list(out.values()))
 
     labels = ["synthetic", "lidar", "synthetic"]
     graphs = set()
     for case in ((labels, 40, 52), ([*labels, "synthetic"], 77, 45)):
-        losses, gradients = losses_and_gradients(state.run_region, *case)
-        expected, expected_gradients = losses_and_gradients(None, *case)
+        losses, gradients = losses_and_gradients(compiled_losses(cfg), *case)
+        expected, expected_gradients = losses_and_gradients(running(None), *case)
         assert losses["patch_4"].min() > 0
         torch.testing.assert_close(losses, expected, rtol=1e-4, atol=1e-7)
         for found, wanted in zip(gradients, expected_gradients, strict=True):
@@ -170,7 +179,7 @@ def test_inductor_agrees_with_eager():
 
     for tokens in (12, 30):
         image = torch.rand(2, 3, 40, 52)
-        results = [points_and_gradient(model, image, tokens) for model in (state.model, eager)]
+        results = [points_and_gradient(it, image, tokens) for it in (model, eager)]
         for found, wanted in zip(*results, strict=True):
             assert (found - wanted).norm() <= 1e-4 * wanted.norm()
-    assert told == ["compile: on, for the encoder's blocks and the losses"]
+    assert log.early_lines == ["compile: on, for the encoder's blocks and the losses"]

@@ -1,7 +1,7 @@
 """Fine-tuning teaches an exact network nothing.
 
 The analytic street is stored as sensors and renderers store it, converted, and read by train.py
-under own.yaml and by plain.py. Their losses then judge the true geometry of each training view.
+under own.yaml. Its losses then judge the true geometry of each training view.
 """
 
 import json
@@ -17,17 +17,15 @@ import pytest
 import street
 import torch
 import torch.nn.functional as F
-from repetitions import long_only
 from runs import ROOT, call, log_of, metrics, run, script
 from street_files import degrees, lidar, warnings_in
 from test_moge_train import V2, unwatched  # noqa: F401 - a fixture
 
 from common.images import write_image
-from moge import augment, loss, plain, train, weights
+from moge import augment, command_line, loss, train, weights
 from moge.dataset import open_data, open_replay
 from moge.formats.agreement import faults_of
 from moge.readers import read_instance, write_instance
-from moge.training import preserve
 from moge.training.loss_table import default_losses, losses_for
 
 SIZE, VIEW = (320, 240), (200, 150)  # of the photo, and of a training view
@@ -41,13 +39,9 @@ OWN += """data.check=false val.datasets=[] workers=0 accumulation=1 max_steps=1 
 OWN.append("data.image_sizes=[[{},{}]]".format(*VIEW))
 # The published alignments take seconds on a CPU. Patches: (level, align_resolution, num_patches)
 GRID, PATCHES = 12, [(4, 6, 8), (16, 5, 32)]
-TRAINERS = ["train", "plain"]
 SMOOTH = ["exact", "phone", "polycam"]
 ROUGH = ["steps", "enlarged", "lidar", "semi_dense"]
-CASES = [("train", kind) for kind in ("phone", "polycam", "steps", "enlarged", "lidar")]
-CASES += [("plain", kind) for kind in ("exact", "phone", "steps", "enlarged", "semi_dense")]
-CASES += long_only(("train", "exact"), ("train", "semi_dense"))
-CASES += long_only(("plain", "polycam"), ("plain", "lidar"))
+CASES = ["exact", "phone", "polycam", *ROUGH]
 
 
 # ------------------------------------------------------------------------------ the user's files
@@ -200,12 +194,12 @@ class Reached(BaseException):
     """Ends a run at its first step, with the arguments of `train_step`."""
 
 
-def first_step(trainer, *words) -> tuple:
+def first_step(*words) -> tuple:
     def stop(*arguments):
         raise Reached(*arguments)
 
-    with mock.patch.object(trainer, "train_step", stop), pytest.raises(Reached) as reached:
-        call(trainer.main, *words)
+    with mock.patch.object(train, "train_step", stop), pytest.raises(Reached) as reached:
+        call(train.main, *words)
     return reached.value.args
 
 
@@ -220,48 +214,30 @@ def step_of_train(data: Path, init: Path, out: Path, listed: list | None) -> Ste
     words = [*OWN, "--init", init, "--data", data, "--workspace", out, "batch_size=1"]
     words += [f"preserve={json.dumps(listed)}"] * (listed is not None)
     with mock.patch.object(augment, "draw_view", recorded):
-        _, (batch,), state, cfg, _ = first_step(train, *words)
+        _, (batch,), *_, cfg, _, _, teacher = first_step(*words)
     cfg.loss.sfm["global"].params.align_resolution = GRID
     for level, grid, count in PATCHES:
         cfg.loss.sfm[f"patch_{level}"].params.update(align_resolution=grid, num_patches=count)
     true = shown_by(batch, rotations)
-    state.teacher = state.teacher and (lambda *_: output(true))
-    loss_of = preserve.protected(loss.total_loss, state, cfg, batch, batch["image"], 12, {})
+    loss_of = loss.total_loss
+    if teacher:
+        teacher.network = teacher.network and (lambda *_: output(true))
+        loss_of = teacher.added_to(loss_of, batch, batch["image"], 12, {})
     return Step(batch, true, lambda out: loss_of(out, batch, cfg.loss))
-
-
-def step_of_plain(data: Path, init: Path, out: Path, listed: list | None) -> Step:
-    words = [data, out, "--init", init, "--label_type", "sfm", "--batch_size", 1]
-    words += ["--accumulation", 1, "--depth_unit", 1]
-    area = (VIEW[0] * VIEW[1],) * 2
-    with mock.patch.dict(plain.PUBLISHED, area=area, workers=0, preserve=listed):
-        _, (batch,), _, _, recipe, *_ = first_step(plain, *words)
-    recipe |= {"align_resolution": GRID, "patches": PATCHES}
-    true = shown_by(batch, [np.eye(3)])
-    if "first_points" in batch:
-        batch |= {f"first_{name}": value for name, value in output(true).items()}
-
-    def losses(out: dict) -> dict:
-        history = []
-        total = plain.compute_loss(lambda *_: out, batch, recipe, history=history)
-        return history[0] | {"loss": total}
-
-    return Step(batch, true, losses)
 
 
 @pytest.fixture
 def step_of(converted, init, tmp_path):
-    def make(trainer: str, kind: str, listed: list | None = None) -> Step:
-        start = {"train": step_of_train, "plain": step_of_plain}[trainer]
-        return start(converted(kind), init, tmp_path / "run", listed)
+    def make(kind: str, listed: list | None = None) -> Step:
+        return step_of_train(converted(kind), init, tmp_path / "run", listed)
 
     return make
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("trainer, kind", CASES)
-def test_an_exact_network_has_nothing_to_learn(trainer, kind, step_of):
-    step = step_of(trainer, kind)
+@pytest.mark.parametrize("kind", CASES)
+def test_an_exact_network_has_nothing_to_learn(kind, step_of):
+    step = step_of(kind)
     true, image, depth = step.true, step.batch["image"][0].numpy(), step.batch["depth"][0].numpy()
 
     # The labels fit the image
@@ -319,7 +295,7 @@ def sample_of(depth: np.ndarray, folder: Path, *words: str) -> dict:
 
 
 def options(*words: str):
-    cfg = train.parse([*OWN, *words])
+    cfg = command_line.parse([*OWN, *words])
     cfg.loss = losses_for(weights.build(V2), cfg)
     return cfg
 
@@ -335,24 +311,15 @@ def test_accurate_depth_keeps_the_normals_of_fine_ripples(tmp_path):
 
 
 def test_the_published_recipe_takes_normals_from_stepped_depth(converted):
-    cfg = train.parse(["--config", str(ROOT / "moge/configs/v2.json")])
+    cfg = command_line.parse(["--config", str(ROOT / "moge/configs/v2.json")])
     cfg.data.datasets = options("--data", str(converted("steps"))).data.datasets
     sample = open_data(cfg).read((0, *VIEW))
     assert "is_rough" not in sample and np.isfinite(sample["normal"]).any()
 
 
-def test_plain_from_scratch_resizes_depth_by_the_nearest_pixel(converted):
-    samples = plain.Samples(converted("phone"))
-    batch = plain.get_batch(samples, plain.TINY | {"batch_size": 1}, 0, 0)
-    depth = batch["depth"][batch["depth"].isfinite()]
-    assert np.isin(depth, plain.read_depth(samples.folders[0] / "depth.png")).all()
-    assert "is_rough" not in batch
-
-
 @pytest.mark.expensive
-@pytest.mark.parametrize("trainer", TRAINERS)
-def test_without_a_teacher_stepped_depth_trains_the_normals(trainer, step_of):
-    terms = step_of(trainer, "steps", listed=[]).terms()
+def test_without_a_teacher_stepped_depth_trains_the_normals(step_of):
+    terms = step_of("steps", listed=[]).terms()
     assert terms["normal_map"] > 0 and not any(name.startswith("preserve") for name in terms)
 
 
@@ -378,8 +345,6 @@ def test_rough_and_smooth_depth_train_on_a_gpu(converted, init, tmp_path):
     )
     row = metrics(tmp_path / "run")[1]
     assert row["loss/normal_map"] > 0 and np.isfinite(row["loss/preserve_normal"])
-    words = ["--tiny", "--init", init, "--label_type", "sfm", "--steps", 1, "--batch_size", 1]
-    assert "cuda" in run("moge/plain.py", converted("steps"), tmp_path / "b", *words, gpu="h100")
 
 
 # ------------------------------------------------------------------------------ options
@@ -387,17 +352,15 @@ def test_rough_and_smooth_depth_train_on_a_gpu(converted, init, tmp_path):
 
 @pytest.mark.expensive
 @pytest.mark.parametrize("listed", ["mask", "normal", "metric_scale"])
-@pytest.mark.parametrize("trainer", TRAINERS)
-def test_preserving_one_output_protects_the_others(trainer, listed, step_of):
-    terms = step_of(trainer, "lidar", listed=[listed]).terms(tilt=5, scale=0.1, sky=3)
+def test_preserving_one_output_protects_the_others(listed, step_of):
+    terms = step_of("lidar", listed=[listed]).terms(tilt=5, scale=0.1, sky=3)
     assert all(terms.get(f"preserve_{name}", 0) > 0 for name in ("mask", "normal", listed))
     assert listed == "metric_scale" or terms["metric_scale"] > 0
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("trainer", TRAINERS)
-def test_preserving_the_mask_leaves_the_others_their_labels(trainer, step_of):
-    terms = step_of(trainer, "exact", listed=["mask"]).terms(tilt=5, scale=0.1, sky=3)
+def test_preserving_the_mask_leaves_the_others_their_labels(step_of):
+    terms = step_of("exact", listed=["mask"]).terms(tilt=5, scale=0.1, sky=3)
     assert terms["normal_map"] > 0 and terms["metric_scale"] > 0 and terms["mask"] == 0
     assert not terms.get("preserve_normal") and not terms.get("preserve_metric_scale")
 
@@ -405,8 +368,8 @@ def test_preserving_the_mask_leaves_the_others_their_labels(trainer, step_of):
 @pytest.mark.expensive
 def test_a_mask_alone_needs_no_teacher_and_the_log_says_so(converted, tmp_path):
     words = ["--init", "small", "--data", converted("exact"), "--workspace", tmp_path]
-    state = first_step(train, *OWN, *words, "data.replay=0", "preserve=mask")[2]
-    assert state.teacher is None
+    teacher = first_step(*OWN, *words, "data.replay=0", "preserve=mask")[-1]
+    assert teacher.network is None
     assert "not training mask" in log_of(tmp_path) and "distilling" not in log_of(tmp_path)
 
 

@@ -8,7 +8,7 @@ from runs import ROOT, metrics, script
 from test_moge_train import SMALL, V1, V2, images, unwatched  # noqa: F401 - fixtures
 
 from common import config
-from moge import train, weights
+from moge import command_line, weights
 
 CONFIGS = ROOT / "moge" / "configs"
 OUTPUT_OF = {
@@ -36,7 +36,7 @@ def regrouped(name: str) -> config.Config:
 def parse(tmp_path):
     def parse(tree: dict, words: str = "") -> config.Config:
         (tmp_path / "today.json").write_text(json.dumps(tree))
-        return train.parse(["--config", str(tmp_path / "today.json"), *words.split()])
+        return command_line.parse(["--config", str(tmp_path / "today.json"), *words.split()])
 
     return parse
 
@@ -92,7 +92,7 @@ def test_the_groups_need_one_type(parse):
 )
 def test_the_new_options(precision, amp, tf32, capsys):
     words = f"--name a --log_type tensorboard --initial_checkpoint a.pt --precision {precision}"
-    cfg = train.parse(words.split())
+    cfg = command_line.parse(words.split())
     assert (cfg.init, cfg.checkpoint, cfg.amp, cfg.allow_tf32) == ("a.pt", "latest", amp, tf32)
     assert "ignored options: name, log_type" in capsys.readouterr().out
 
@@ -111,7 +111,7 @@ def test_weights_of_moge3_are_named(tmp_path):
     for read in (
         lambda: weights.load_model(file),
         lambda: weights.load_weights(model, file, V2, []),
-        lambda: weights.adopt_arguments(train.parse(["--init", str(file)]), None),
+        lambda: weights.adopt_arguments(command_line.parse(["--init", str(file)])),
     ):
         with pytest.raises(ValueError, match=r"model\.pt is MoGe-3"):
             read()
@@ -123,7 +123,7 @@ def test_weights_of_moge3_are_named(tmp_path):
 def test_official_options_without_a_meaning_here(capsys):
     words = "--vis_gt True --debug False --tb_log_root tb --wandb_project MoGe --gc_every 1000"
     words += " --find_unused_parameters True --num_process_workers 8"
-    assert train.parse(words.split()) == train.parse([])
+    assert command_line.parse(words.split()) == command_line.parse([])
     assert "ignored options: vis_gt, debug, tb_log_root, " in capsys.readouterr().out
 
 
@@ -139,5 +139,5 @@ def test_official_options_without_a_meaning_here(capsys):
     ],
 )
 def test_the_checkpoints_that_the_official_options_keep_are_saved(words, save_every, keep_every):
-    cfg = train.parse(words.split())
+    cfg = command_line.parse(words.split())
     assert (cfg.save_every, cfg.keep_every) == (save_every, keep_every)

@@ -18,6 +18,7 @@ from runs import (
     call,
     checkpoint,
     generated,
+    log_of,
     metrics,
     once,
     run,
@@ -53,7 +54,7 @@ SMALL = """--data.image_sizes [[56,42]] --data.check false --batch_size 1 --log_
     --vis_every 0 --val.datasets [] --steps 100"""
 TINY = ["moge/train.py", "--config", "moge/configs/tiny.yaml", *SMALL.split()]
 TINY += ["--model", json.dumps(V1)]
-STRAIGHT = "--accumulation 2 --save_every 2 --keep_last 9 --max_steps 4"
+STRAIGHT = "--ema_warmup false --accumulation 2 --save_every 2 --keep_last 9 --max_steps 4"
 
 
 @pytest.fixture(autouse=True)
@@ -122,7 +123,7 @@ def test_the_users_command(images, tmp_path):
     sections = ("--model", json.dumps(V1), "--data.datasets", json.dumps([exact, sparse]))
     sections += ("--data.val_datasets", json.dumps([val]))
     output = run("moge/train.py", *theirs.split(), *small.split(), *sections, ranks=2)
-    assert output.count("batch size 8 samples") == 1 and "step 1/1 " in output
+    assert output.count("step 1/1 ") == 1 and "each of 8 samples" in log_of(tmp_path / "v1")
 
     row = metrics(tmp_path / "v1")[1]
     assert {"loss/loss", "loss/global", "loss/patch_4", "loss/mask_l2"} <= row.keys()
@@ -218,8 +219,8 @@ WRONG = [
     ),
     ("--backbone_weights no/such.pth", "no/such.pth: no such file"),
     ("--amp fp8", "amp must be"),
-    ("--checkpoint no/such.pt", "no/such.pt: no such file"),
-    ("--checkpoint 77", "00000077.pt is missing"),
+    ("--checkpoint no/such.pt", "--checkpoint no/such.pt"),
+    ("--checkpoint 77", "00000077.pt"),
     ("--init no/such.pt", "no/such.pt: no such file"),
     ("--init STRAIGHT --model.dim_proj 64", "head.projects.0.bias is (32,), not (64,)"),
     ('--val.datasets [{"path":"nowhere"}]', "nowhere/.index.txt: index file not found"),

@@ -15,12 +15,14 @@ from moge_data_checks import draw, finite_close, flat, scene, scene_of, tensor
 from repetitions import all_but
 from torch import Tensor, nn
 
+from common.config import Config
 from common.optim import build_optimizer, make_ema, update_ema
-from common.schedule import check_schedule, lr_factor
+from common.schedule import check_schedule
 from moge import loss as losses
 from moge.model import postprocess
 from moge.nets import alignment
 from moge.nets.geometry import depth_to_points, points_to_normal
+from moge.train import lr_factor
 from moge.weights import build
 
 
@@ -401,9 +403,8 @@ def rates(optimizer, section: dict, step: int) -> list[float]:
     """Learning rate of each group at a step."""
     found = []
     for group in optimizer.param_groups:
-        options = {"base_lr": group["base_lr"], "group": group["entry"]}
-        factor = lr_factor(section, step, **options, sequential_restart=True)
-        found.append(group["base_lr"] * factor)
+        peak = group.setdefault("initial_lr", group["lr"])
+        found.append(peak * lr_factor(step, math.inf, group, Config({"lr_scheduler": section})))
     return found
 
 
@@ -475,7 +476,7 @@ def train_trajectory(case, z, tmp_path):
         close(norm, want["grad_norm_before_clip"], rtol=max(loose, 1e-2), what=what)
         optimizer.step()
         optimizer.zero_grad()
-        update_ema(ema, model, case["ema_decay"] if step else 0.0, skipped=torch.zeros(()))
+        update_ema(ema, model, case["ema_decay"] if step else 0.0, is_bad=torch.tensor(False))
     for key, entry in case["outputs"].items():
         which, _, name = key.partition(".")
         own = (ema if which == "ema" else model).state_dict()[name]
