@@ -160,7 +160,7 @@ def test_a_colleagues_private_source_is_not_missing(project, tmp_path):  # noqa:
 
 
 @pytest.mark.parametrize("system", LISTING)
-def test_a_home_at_its_quota_names_the_variable(tmp_path, monkeypatch):
+def test_a_home_at_its_quota_names_the_variable(system, tmp_path, monkeypatch):
     write_scenes(system, tmp_path, "a")
     error = OSError(errno.EDQUOT, os.strerror(errno.EDQUOT))
     monkeypatch.setattr(index, "write_whole", mock.Mock(side_effect=error))
