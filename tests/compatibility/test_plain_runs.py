@@ -78,9 +78,7 @@ def test_a_run_goes_on_with_its_weights_moments_and_recipe(system, version, tmp_
             assert cfg[key] == recipe[key]
         assert new["param_groups"][0]["initial_lr"] == recipe["lr"]
     assert "resumed at step 3" in runs.script(*words, "max_steps=4")
-    assert (
-        read_weights(run / "pipeline/unet" if system == "mvdiff" else run)[0].keys() >= now.keys()
-    )
+    assert read_weights(run)[1]["step"] == 4  # the folder now stands for the new weights
     assert file_in(run).read_bytes() == content
 
 

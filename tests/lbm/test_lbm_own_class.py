@@ -111,10 +111,12 @@ def test_a_class_trains_validates_and_resumes_as_its_files_do(mine, tmp_path):
     source = Path(shutil.copy(mine, tmp_path))
     files, clips = mine.with_name("files"), f"{source}:Clips"
     both = {"max_steps": 3, "validate_every": 3, "val__videos": 2, "val__drawn": 1}
-    script(*words(files, tmp_path / "files", val__root=files, **both))
-    command = words(clips, tmp_path / "class", val__root=clips, **both)
-    output = script(*command, "max_steps=1", "data.check=true")
-    assert "4 of 4 validation samples are trained on" in output
+    output = script(*words(clips, tmp_path / "class", val__root=clips, **both), code=2)
+    assert "4 of 4 validation samples" in output
+    copied = shutil.copytree(files, tmp_path / "copied")
+    script(*words(files, tmp_path / "files", val__root=copied, **both))
+    command = words(clips, tmp_path / "class", val__root=f"{mine}:Clips", **both)
+    script(*command, "max_steps=1", "data.check=true")
     script(*command, "workers=2")
     assert len(logged(tmp_path / "class")) == 3
     assert logged(tmp_path / "class") == logged(tmp_path / "files")
@@ -216,7 +218,7 @@ def test_replay_and_val_keep_take_classes_and_the_loss_gets_every_key(mine, tmp_
     monkeypatch.setattr("lbm.loss.total_loss", total_loss)
     options = {"data__replay": 0.5, "data__replay_from": f"{mine}:Labelled", "max_steps": 3}
     options |= {"val__root": f"{mine}:Clips", "val__videos": 1, "val__drawn": 0}
-    options |= {"val__keep": f"{mine}:Labelled", "val__first": "true"}
+    options |= {"val__keep": f"{shutil.copy(mine, tmp_path)}:Labelled", "val__first": "true"}
     output = script(*words(mine.with_name("files"), tmp_path, **options))
     assert f"'number' of {mine}:Labelled is missing in some training samples" in output
     assert "reference AJ (%)" in output
@@ -301,7 +303,8 @@ def test_a_million_clips_open_at_once(mine):
 @pytest.mark.expensive
 def test_a_fourth_channel(mine, tmp_path):
     clips = f"{mine}:WithDepth"
-    options = {"val__root": clips, "val__videos": 1, "model__in_channels": 4, "vis_every": 2}
+    options = {"val__videos": 1, "model__in_channels": 4, "vis_every": 2}
+    options["val__root"] = f"{shutil.copy(mine, tmp_path)}:WithDepth"
     script(*words(clips, tmp_path / "run", **options))
     stem = checkpoint(tmp_path / "run", 2)["model"]["backbone.layer1.0.weight"]
     assert stem.shape[1] == 4 and logged(tmp_path / "run", "val/error")[0] > 0
@@ -381,6 +384,7 @@ def test_a_subclass_with_its_own_length_and_read_trains(tmp_path, tmp_path_facto
             return self.sample(self.names[item], data.rng(self.seed, position, attempt))
 
     root = tiny_data(tmp_path_factory, "lbm") / "movi_f"
-    monkeypatch.setattr("lbm.dataset.open_data", lambda cfg, **_: Twice(root, 0, (64, 64), 2, 8))
+    twice = lambda cfg, **_: Twice(root, 0, (64, 64), 2, 8)
+    monkeypatch.setattr("lbm.training.sets.open_data", twice)
     output = script(*words(root, tmp_path, batch_size=4))
     assert "8 sequences" in output and "bad sample" not in output and len(logged(tmp_path)) == 2
