@@ -1,23 +1,30 @@
 """The options that all five trainers share, translated to the keys of configs/default.yaml."""
 
-from collections.abc import Iterator
+import re
+from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-from common import config
-from common.command_line import check_steps, inside, is_overridden, path_of, put, put_default
-from common.command_line import Fault, Idle, check_numbers, misspelt, misspelt_switches
-from common.command_line import is_in_recipe, refuse_mixture
-from common.config import Config, Given
-from common.options.usual import Usual
+from common.command_line import SWITCH, Idle, check_choice, check_numbers, check_steps, inside
+from common.command_line import idle_encoder_rate, is_overridden, path_of, put, put_default
+from common.command_line import refuse_mixture
+from common.config import Config
+from common.options import parse as parsing
+from common.options.precedence import yield_to
+from common.options.values import NULLABLE, Given, Options, Schema
 from common.zoo.ancestry import ancestor_of
 
+from .model import Pi3
+from .weights import adopt_encoder, stored_arguments
+
+DEFAULTS = Path(__file__).parent / "configs" / "default.yaml"
+WEIGHT_OPTIONS = ("load_vggt", "vggt_path", "encoder_weights", "conf_init")  # beside `init`
 _RANDOM = "data.random_resolution"
 _SAMPLES = 20  # number of validation samples if the config sets none; the same as in own.yaml
 _HINTS = {
     "length": "--steps sets the length of the schedule, or --epochs with --iters_per_epoch",
-    "schedule": "pi3 has a fixed schedule, cosine without warm-up; see rate_at in train.py",
+    "schedule": "pi3 has a fixed schedule, cosine without warm-up; see lr_factor in train.py",
     "ema": "pi3 keeps no moving average of the weights",
     "optimizer": "pi3 always uses AdamW, with --lr, --encoder_lr, --weight_decay and --betas",
     "exclude": "each data set has its own list of sequences to skip, such as data.folder.exclude",
@@ -29,8 +36,40 @@ _HINTS = {
 }
 
 
-def _translate(cfg: Config) -> None:
+def parse(words: list[str], doc: str | None = None) -> Options:
+    """Official commands name a recipe, train=NAME: here it is a config file."""
+    as_config = lambda recipe: f"config={DEFAULTS.parent / recipe[1]}.yaml"
+    words = [re.sub(r"^train=(.*)", as_config, word) for word in words]
+    return parsing.parse(words, doc or "", SCHEMA)
+
+
+def complete(cfg: Options, say: Callable[[str], None] = print) -> None:
+    """Fills in the options that the initial weights decide, in a new run."""
+    if cfg.init:
+        stored = stored_arguments(cfg.init)
+        key = "num_dec_blk_not_to_checkpoint"
+        if stored.get(key, 0) > cfg.defaults.model[key]:
+            del stored[key]  # the earlier stage had memory to spare, and this one may not
+        is_stage_3 = cfg.model.train_conf or cfg.last_given("conf_freeze")
+        cfg.adopt("model", stored)
+        if cfg.model.train_conf and not is_stage_3:  # only the weights have a confidence head
+            cfg.conf_freeze = False
+    elif cfg.encoder_weights and not cfg.load_vggt:
+        adopt_encoder(cfg, say)
+
+
+def _translate(cfg: Options) -> None:
     check_steps(cfg)
+    check_choice(cfg, "parallel", ("ddp", "fsdp"))
+    check_choice(cfg, "conf_init", ("random", "point_decoder"))
+    check_choice(cfg, "model.enc_ffn", ("mlp", "swiglufused"))
+    check_choice(cfg, "model.rope_angles", ("float32", "activation"))
+    check_choice(cfg, "data.*.metres", SWITCH)
+    check_choice(cfg, "data.wai.has_normals", SWITCH)
+    cfg.workspace = cfg.workspace or f"outputs/{cfg.name}"
+    if not cfg.checkpoint or (cfg.checkpoint == "latest" and not cfg.auto_resume):
+        cfg.checkpoint = "none"
+    yield_to(cfg, "data.match_aspect", "data.resolution", "data.aspect_ratio_range")
     if switch := cfg.last_given(_RANDOM):
         _set_random_resolution(cfg, switch)
     data = cfg.last_given("data.root")
@@ -44,9 +83,14 @@ def _translate(cfg: Config) -> None:
         _set_val(cfg, val)
     used = _in_use(cfg.data.weights) + _in_use(cfg.val.samples)
     check_numbers(cfg, "num_dec_blk_to_checkpoint", *(f"data.{name}.z_far" for name in used))
+    epoch = cfg.iters_per_epoch or 0  # an empty one is refused after this
+    if cfg.save_every is None:
+        cfg.save_every = (cfg.ckpt_interval or 1) * epoch
+    if cfg.validate_every is None:
+        cfg.validate_every = epoch
 
 
-def _set_random_resolution(cfg: Config, switch: Given) -> None:
+def _set_random_resolution(cfg: Options, switch: Given) -> None:
     """Applies the official option `train.random_reslution` (sic), which varies the image size.
 
     If true, it overrides a `data.resolution` from the same file or command line, in either order.
@@ -62,7 +106,7 @@ def _set_random_resolution(cfg: Config, switch: Given) -> None:
         raise ValueError("train.random_reslution is false: set data.resolution to one image size")
 
 
-def _set_data(cfg: Config, data: Given) -> None:
+def _set_data(cfg: Options, data: Given) -> None:
     names = _in_use(cfg.data.weights)
     if not names:
         raise ValueError("all data.weights are 0: set data.weights.folder=1 for your own data")
@@ -85,7 +129,7 @@ def _set_data(cfg: Config, data: Given) -> None:
         put_default(cfg, data, f"val.samples.{name}", _SAMPLES)
 
 
-def _set_val(cfg: Config, val: Given) -> None:
+def _set_val(cfg: Options, val: Given) -> None:
     names = list(dict.fromkeys(_in_use(cfg.data.weights) + _in_use(cfg.val.samples)))
     keys = [f"data.{name}.test_root" for name in names if "test_root" in cfg.data[name]]
     if not keys:
@@ -102,15 +146,19 @@ def _in_use(amounts: Config) -> list[str]:
     return [name for name, amount in amounts.items() if amount]
 
 
-def idle_options(cfg: Config) -> Iterator[Idle]:
-    """Yields (option patterns, reason) for options that have no effect. See `warn_of_idle`."""
+def idle_options(cfg: Options, model: Pi3) -> Iterator[Idle]:
+    """Yields (option patterns, reason) for options that have no effect. See `refuse_idle`."""
+    yield from idle_encoder_rate(cfg, model.encoder)
+    trained = [name for name, weight in model.named_parameters() if weight.requires_grad]
+    if all(name.startswith("encoder.") for name in trained):
+        yield "lr", "only the encoder trains: set encoder_lr"
     for name, weight in cfg.data.weights.items():
-        is_validated = cfg.val.samples[name] and not cfg.data[name].get("test_root")
-        if not weight and not is_validated:
-            keys = ["root"] if cfg.val.samples[name] else cfg.data[name].keys() - {"test_root"}
-            yield " ".join(f"data.{name}.{key}" for key in keys), f"data.weights.{name} is 0"
-        if not cfg.val.samples[name]:
-            yield f"data.{name}.test_root", f"val.samples.{name} is 0"
+        samples = f"val.samples.{name}"
+        if not cfg.val.samples[name] and not cfg.is_typed(samples):  # as by --val null
+            yield f"data.{name}.test_root", f"{samples} is 0"
+        if not weight and not cfg.val.samples[name]:
+            keys = [f"data.{name}.{key}" for key in cfg.data[name] if key != "test_root"]
+            yield " ".join(keys), f"data.weights.{name} is 0"
     if cfg.data.resolution:
         sizes = "data.pixel_count_range data.aspect_ratio_range data.num_resolution"
         yield sizes, "data.resolution is not null"
@@ -118,21 +166,17 @@ def idle_options(cfg: Config) -> Iterator[Idle]:
         yield "data.aug_*", "data.augment is off"
     if cfg.model.network == "pi3x":
         yield "loss.points conf_target", "the network is Pi3X"
-        if cfg.model.use_global_points:
-            fault = "no loss in Pi3X, so several ranks fail: set model.use_global_points=false"
-            yield Fault("model.use_global_points loss.global_points", fault)
+        yield "model.use_global_points loss.global_points", "Pi3X has no loss for global points"
     else:
         yield "conditions loss.rays loss.depth loss.given_* loss.metric", "the network is not Pi3X"
         yield "model.metric_* model.conv_widths", "the network is not Pi3X"
     if not cfg.model.use_global_points:
         yield "loss.global_points", "model.use_global_points is off"
     if not cfg.model.train_conf:
-        keys = "loss.confidence conf_target conf_init sky.normalize"
-        freeze = cfg.last_given("conf_freeze")
-        keys += " conf_freeze" if freeze and not is_in_recipe(cfg, freeze) else ""
+        keys = "loss.confidence conf_target conf_init conf_freeze sky.normalize"
         yield keys, "model.train_conf is off"
     elif "confidence" in (cfg.preserve or ()):
-        yield "loss.confidence conf_target", "the confidence is distilled: see `preserve`"
+        yield "loss.confidence conf_target", "the confidence head is frozen: see `preserve`"
     if cfg.model.train_conf and cfg.conf_freeze:
         others = " ".join(f"loss.{name}" for name in cfg.defaults.loss if name != "confidence")
         yield f"{others} freeze_encoder", "only the confidence head trains: set conf_freeze=false"
@@ -140,27 +184,15 @@ def idle_options(cfg: Config) -> Iterator[Idle]:
         yield "*num_dec_blk_*", "checkpointing is off"
     if not cfg.model.enc_registers:
         yield "model.enc_num_registers", "model.enc_registers is off"
-    yield from misspelt(cfg, "model.enc_ffn", ("mlp", "swiglufused"), "swiglufused")
-    yield from misspelt(cfg, "model.rope_angles", ("float32", "activation"), "float32")
-    yield from misspelt(cfg, "conf_init", ("random", "point_decoder"), "random")
-    yield from misspelt_switches(cfg, "data.*.metres", "data.wai.has_normals")
-    if cfg.cycle_momentum and cfg.betas[1] == cfg.defaults.betas[1]:
+    second = {it.value[1] for it in cfg.given if it.key == "betas" and it.value}
+    if cfg.cycle_momentum and second == {cfg.defaults.betas[1]}:
         yield "betas", "cycle_momentum sets the first beta"
 
 
-def _required(cfg: Config) -> list[str]:
+def _required(cfg: Options) -> list[str]:
     keys = ["data.image_num_range", "betas"]
     keys += [] if cfg.data.resolution else ["data.pixel_count_range", "data.aspect_ratio_range"]
     return keys + (["model.conv_widths"] if cfg.model.network == "pi3x" else [])
-
-
-def _usual(cfg: Config) -> Usual:
-    rope = f"rope{cfg.model.rope_base or 0:g}"
-    return {
-        "model.pos_type": (rope, "set model.rope_base"),
-        "model.decoder_size": ("large", "set model.dec_dim, model.dec_depth and model.dec_heads"),
-        "train.patch_size": (14, "patches always have 14 pixels"),
-    }
 
 
 def _convert(name: str, value: Any) -> tuple[str, Any]:
@@ -173,6 +205,14 @@ def _convert(name: str, value: Any) -> tuple[str, Any]:
     return name, value
 
 
-_ancestor = partial(ancestor_of, folder=Path(__file__).parent)
-_KEYS = ("data.root", "val.root", _RANDOM)
-SHARED = config.Shared(_KEYS, _translate, _HINTS, _ancestor, _required, _usual, _convert)
+SCHEMA = Schema(
+    DEFAULTS,
+    _translate,
+    shorthands=("data.root", "val.root", _RANDOM),
+    nullable=(*NULLABLE, "clip_loss", "ckpt_interval", "val.samples.*", "*not_to_checkpoint"),
+    counts=("iters_per_epoch",),
+    required=_required,
+    answers=_HINTS,
+    ancestor_of=partial(ancestor_of, folder=Path(__file__).parent),
+    convert=_convert,
+)

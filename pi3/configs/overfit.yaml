@@ -11,6 +11,7 @@ data:
 val:
   samples: {scannet: 0, co3d: 0, folder: 16}
   image_num: 6
+  on_training: true
 model:
   enc_dim: 96
   enc_depth: 2

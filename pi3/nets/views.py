@@ -1,7 +1,7 @@
 """What the views of a training sample can teach: whether they overlap, and give normals.
 
 A view is a dict with "depth" (H, W), 0 where unknown, "intrinsics" (3, 3) in pixels, and "poses"
-(4, 4), camera to world. train.py and plain.py both use these rules when they fine-tune.
+(4, 4), camera to world. Fine-tuning uses these rules.
 """
 
 from collections.abc import Callable, Iterator

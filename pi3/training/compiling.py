@@ -3,30 +3,26 @@
 The heads and the losses stay eager.
 """
 
-from collections.abc import Callable
 from typing import Any
 
 import torch
 from torch import nn
 
-from common.config import Config
+from common.log import Logger
+from common.options.values import Options
 from common.runtime import scope
-from common.state import TrainState
 from common.training.compiling import can_compile, report_failures
 
 from ..nets import blocks, dinov2
 
 
-def compile_regions(state: TrainState, cfg: Config, tell: Callable[[str], None]) -> None:
-    """Compiles the transformer blocks if `cfg.compile` is enabled.
-
-    tell: the logging function. It is also called later in the run if compilation fails.
-    """
-    if not (cfg.compile and can_compile(tell)):
+def speed_up(model: nn.Module, cfg: Options, log: Logger) -> None:
+    """Compiles the transformer blocks of `model` in place. Call this before DDP."""
+    if not (cfg.compile and can_compile(log.text)):
         return
-    report_failures(tell)
-    compile_blocks(state.model)
-    tell("compile: on, for the transformer blocks")
+    report_failures(log.text)
+    compile_blocks(model)
+    log.text("compile: on, for the transformer blocks")
 
 
 def transformer_blocks(model: nn.Module) -> list[nn.Module]:

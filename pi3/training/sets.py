@@ -1,0 +1,122 @@
+"""The data of a run: its sets, how a training sample is read, and what a validation scores."""
+
+from collections.abc import Iterator
+from typing import Any
+
+from common.log import Logger
+from common.options.values import Options
+from common.scoring.pictures import Sheet
+from common.sets.extra_keys import Read
+from common.sets.opened import RunData
+from common.validation import Validation
+from common.workspace import Workspace
+
+from ..dataset import Mixture, describe_short_sequences, open_data, opened_sequences
+from ..dataset import replay_reader, root_of, training_data, with_held_out
+from ..draw import COLUMNS, ERROR_LIMIT, ROW_HEIGHT
+from ..eval import FOLDER_OPTIONS, changing_first, table_measures, validate
+from ..formats import agreement
+from ..model import Pi3
+from ..nets.segformer import SegFormer
+from ..readers import depth_flags
+from .pi3x_conditions import with_conditions
+
+_SHEET = Sheet(COLUMNS, height=ROW_HEIGHT, error_limit=ERROR_LIMIT)
+
+
+def open_sets(workspace: Workspace) -> RunData:
+    """Opens the training, replay and held-out data. A new run also checks a few sequences."""
+    cfg, log = workspace.cfg, workspace.log
+    if workspace.has_new_data and not cfg.last_given("val.resolution"):
+        cfg.val.resolution = []  # `match_aspect` has set it for the former data
+    dataset, held_out = open_data(cfg)
+    for name in [name for name in held_out if _is_training_data(name, held_out, dataset, cfg)]:
+        root = held_out.pop(name).readers[0].root
+        log.text(f"no validation on {root}, which is trained on: hold sequences out with --val")
+    unchecked = [samples.readers[0] for samples in held_out.values()]
+    if cfg.data.check and not workspace.origin:
+        for line in agreement.check(dataset.readers):
+            log.text(line)
+        _check_replay(cfg, log)
+    else:
+        unchecked += dataset.readers
+    for reader in unchecked:
+        if reader.empty:
+            log.text(f"WARNING: {reader.left_out}")
+    describe_short_sequences(dataset, cfg, log)
+    sets = with_held_out(training_data(dataset, cfg), held_out)
+    sets.count = sum(map(len, dataset.readers))  # sequences
+    sets.describe(log, workspace.has_new_data and not cfg.val.on_training)
+    sets.prepare_classes(log)
+    return sets
+
+
+def _is_training_data(
+    name: str, held_out: dict[str, Mixture], dataset: Mixture, cfg: Options
+) -> bool:
+    """Whether the set `name` has no held-out part, and nobody has asked to validate on it."""
+    is_asked = cfg.data[name].get("test_root") or cfg.is_typed(f"val.samples.{name}")
+    if is_asked or cfg.overfit or cfg.val.on_training:
+        return False
+    trained = {path for it in dataset.readers for path in opened_sequences(name, it).paths()}
+    return not trained.isdisjoint(opened_sequences(name, held_out[name].readers[0]).paths())
+
+
+def _check_replay(cfg: Options, log: Logger) -> None:
+    if cfg.data.replay and cfg.data.replay_from not in ("generated", None):
+        lines = agreement.check([replay_reader(cfg.data.replay_from)], way_out="")
+        for line in lines:
+            log.text(line)
+        if any(line.startswith("WARNING") for line in lines):
+            remedy = "correct its units and axes with tools/data.py convert"
+            log.text(f"data.replay_from does not use the options of data.folder: {remedy}")
+
+
+def sample_reader(sets: RunData, log: Logger) -> Read:
+    """Returns read(key, attempt). Pi3X's samples also say which conditions it is given."""
+    read = sets.reader(log)
+    return with_conditions(read, sets.cfg) if sets.cfg.model.network == "pi3x" else read
+
+
+def build_validation(
+    model: Pi3,
+    about: dict[str, Any],
+    sets: RunData,
+    workspace: Workspace,
+    last_step: int,
+    sky: SegFormer | None = None,
+) -> Validation:
+    """Scores the held-out sequences, and in a fine-tuning those that measure forgetting."""
+    cfg, log = workspace.cfg, workspace.log
+    has_depth = any(any(depth_flags(it.source)) for it in sets.validated)
+    measures = changing_first(table_measures(has_depth), model, has_depth)
+    if sets.held_out and not measures:
+        log.text("no metric depends on the trained parameters: using the final weights")
+    return Validation(
+        workspace,
+        model,
+        about,
+        sets,
+        last_step,
+        measures=measures,
+        score=lambda scored, drawn: validate(
+            model, scored, cfg, log, drawn, sky, [it.user_set for it in sets.trained]
+        ),
+        sheet=_SHEET,
+        eval_options=[list(_eval_options(name, cfg)) for name in sets.held_out],
+    )
+
+
+def _eval_options(name: str, cfg: Options) -> Iterator[object]:
+    """Yields the words with which eval.py repeats the validation on the set `name`."""
+    section = cfg.data[name]
+    yield from ["--data", root_of(name, section, "test"), "--table"]
+    if name != "folder":
+        yield from ["--kind", name]
+    for key in FOLDER_OPTIONS if name == "folder" else ():
+        if section[key] not in (None, cfg.defaults.data.folder[key]):
+            yield from [f"--{key}"] if section[key] is True else [f"--{key}", section[key]]
+    if not cfg.data.check:
+        yield "--no_check"
+    if cfg.amp in ("off", "fp16"):
+        yield from ["--amp", cfg.amp]
