@@ -44,6 +44,7 @@ def parse(words: Sequence[str], doc: str, schema: Schema) -> Options:
     for key, text in _split(words, defaults | {"freeze_encoder": False}, aliases):
         if key == "config":
             path = _locate(text, schema)
+            files.pop(path, None)  # a file that is named again wins again
             files[path] = config.read(path, partial(names.keep_as_written, option_of=option_of))
         else:
             typed.append((key, _typed_value(key, text, defaults)))
