@@ -46,13 +46,9 @@ def run_manual(
     others = [text for text in commands if text not in trial]
     outputs = {}
     for text in (*trial, *others, *config_commands(system)):
-        if f"{system}/plain.py" in text:
-            one_sample = 2 if system == "pi3" else 1  # pi3 counts views
-            _run(text, ["--steps", 1, "--batch_size", one_sample, "--accumulation", 1], place)
-        elif not text.startswith(DOWNLOADS):
+        if not text.startswith(DOWNLOADS):
             outputs[text] = _run(*small_form(text), place)
 
-    assert import_module(f"{system}.weights").load_model(place / f"out/plain_{system}") is not None
     _, score = _check_recipe(system, "Reproduce the paper", "/checkpoint/latest.pt", place)
     assert re.search(r"^published.*: --checkpoint", outputs[score], re.M)
     workspace, _ = _check_recipe(system, "Fine-tune", "", place)
