@@ -16,9 +16,9 @@ import moge.weights
 import pi3.train
 import pi3.weights
 import stereo.train
-import stereo.weights
 from common import config
 from common.data import stack
+from common.skips import Skips
 from lbm.model import LBM
 from moge.training.loss_table import losses_for
 from pi3.dataset import prepare
@@ -30,6 +30,19 @@ HELD_OUT = 1000  # the seed of the samples that are scored
 def batch_of(make, rng: np.random.Generator, count: int) -> dict:
     samples = [make(rng) | {"name": "generated"} for _ in range(count)]
     return stack(samples)
+
+
+def stepper(train, model, cfg, steps: int):
+    """Returns take_step(batch, step), with a new optimizer. train: the module of a train.py."""
+    log = MagicMock()
+    optimizers = [train.build_optimizer(model, cfg)]
+    scaler = torch.amp.GradScaler("cpu", enabled=False)
+    skips = Skips(cfg.max_bad_steps, log)
+
+    def take_step(batch: dict, step: int) -> None:
+        train.train_step(model, [batch], optimizers, scaler, skips, step, steps, cfg, log)
+
+    return take_step
 
 
 # ------------------------------------------------------------------------------ stereo
@@ -54,17 +67,18 @@ def stereo_iterations(seed: int) -> dict:
     """A new update block on the frozen cost volume of `small`, against keeping the start."""
     words = "--config stereo/configs/tiny.yaml --init small --model.max_disp 64 --bn frozen"
     cfg = stereo.train.parse([*words.split(), "--ema=false"])
-    model = stereo.weights.build_model(cfg, MagicMock()).requires_grad_(False)
+    stereo.train.complete(cfg)
+    model = stereo.train.build_model(cfg, {}, MagicMock()).requires_grad_(False)
     torch.manual_seed(seed)
     for layer in model.update_block.requires_grad_(True).modules():
         if hasattr(layer, "reset_parameters"):
             layer.reset_parameters()
-    state = stereo.train.build_state(model.train(), cfg, MagicMock())
+    take_step = stepper(stereo.train, model.train(), cfg, cfg.steps)
     rng = np.random.default_rng(seed)
     for step in range(100):
         batch = pairs_with_wrong_start(rng, 2)
         with patch.object(model, "forward", partial(model.forward, init_disp=batch["start"])):
-            stereo.train.train_step(model, [batch], state, cfg, step)
+            take_step(batch, step)
 
     batch = pairs_with_wrong_start(np.random.default_rng(HELD_OUT), 16)
     views = [batch[f"{side}_image"].permute(0, 3, 1, 2) for side in ("left", "right")]
@@ -121,10 +135,10 @@ def train_lbm(seed: int, steps: int, make, backbone=None) -> tuple[dict, dict]:
     model = LBM(**cfg.model)
     if backbone:
         model.backbone = backbone
-    state = lbm.train.build_state(model, cfg, MagicMock())
+    take_step = stepper(lbm.train, model, cfg, steps)
     rng = np.random.default_rng(seed)
     for step in range(steps):
-        lbm.train.train_step(model, [batch_of(make, rng, 4)], state, cfg, step, steps)
+        take_step(batch_of(make, rng, 4), step)
 
     batch = batch_of(make, np.random.default_rng(HELD_OUT), 32)
     with torch.no_grad():
@@ -192,13 +206,14 @@ def pi3_confidence(seed: int, steps: int = 40) -> dict:
     words = "--config pi3/configs/small.yaml --init small model.train_conf=true sky.ckpt=null"
     cfg = pi3.train.parse([*words.split(), "lr=3e-3"])
     torch.manual_seed(seed)
-    model = pi3.weights.build_model(cfg)
-    pi3.weights.initial_weights(model, cfg)
-    state = pi3.train.build_state(model, cfg, MagicMock())
+    pi3.train.complete(cfg)
+    model = pi3.train.build_model(cfg, {}, MagicMock())
+    take_step = stepper(pi3.train, model, cfg, steps)
     make = partial(views_with_mirror, model)
     rng = np.random.default_rng(seed)
     for step in range(steps):
-        pi3.train.train_step(model, dict, [batch_of(make, rng, 2)], state, cfg, step, steps)
+        with patch.object(pi3.train, "prepare", lambda batch, *_: batch):
+            take_step(batch_of(make, rng, 2), step)
 
     batch = batch_of(make, np.random.default_rng(HELD_OUT), 16)
     with torch.no_grad():
@@ -238,8 +253,8 @@ def pi3x_scale(seed: int, steps: int = 160) -> dict:
     words = "--config pi3/configs/tiny_x.yaml model.enc_depth=1 model.dec_depth=2"
     cfg = pi3.train.parse([*words.split(), "model.matches=false"])
     torch.manual_seed(seed)
-    model = pi3.weights.build_model(cfg)
-    state = pi3.train.build_state(model, cfg, MagicMock())
+    model = pi3.weights.network_of_run(cfg)
+    take_step = stepper(pi3.train, model, cfg, steps)
     ready = partial(prepare, cfg=cfg)
     rng = np.random.default_rng(seed)
 
@@ -257,7 +272,7 @@ def pi3x_scale(seed: int, steps: int = 160) -> dict:
             batch["in_metres"][:] = True
             for name, parameter in model.named_parameters():
                 parameter.requires_grad_(name.startswith("metric_"))
-        pi3.train.train_step(model, ready, [batch], state, cfg, step, steps)
+        take_step(batch, step)
 
     batch = batch_of(seen_twice, np.random.default_rng(HELD_OUT), 32)
     with torch.no_grad():
@@ -282,11 +297,11 @@ def moge_2_heads(seed: int, steps: int = 120) -> dict:
     cfg.model = small_moge_2()
     cfg.loss = cfg.defaults.loss
     torch.manual_seed(seed)
-    model = moge.weights.build_model(cfg)
+    model = moge.weights.build_network(cfg)
     terms = losses_for(model, cfg).synthetic
     terms["global"].params.align_resolution = 8
     cfg.loss = {"synthetic": {name: term for name, term in terms.items() if "patch" not in name}}
-    state = moge.train.build_state(model, cfg, MagicMock())
+    take_step = stepper(moge.train, model, cfg, steps)
     rng = np.random.default_rng(seed)
 
     def labelled(rng: np.random.Generator) -> dict:
@@ -297,7 +312,7 @@ def moge_2_heads(seed: int, steps: int = 120) -> dict:
         return wall_in_fog(rng) | masks | about
 
     for step in range(steps):
-        moge.train.train_step(model, [batch_of(labelled, rng, 8)], state, cfg, step)
+        take_step(batch_of(labelled, rng, 8), step)
 
     batch = batch_of(labelled, np.random.default_rng(HELD_OUT), 32)
     with torch.no_grad():

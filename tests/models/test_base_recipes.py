@@ -9,8 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from common import config
-
 ROOT = Path(__file__).resolve().parents[2]
 # The shell starts Python, because a path after #! cannot contain a space
 NOTE = f"""#!/bin/sh
@@ -35,14 +33,13 @@ def test_each_step_has_what_it_starts_from(system, tmp_path):
     calls = [json.loads(line) for line in (tmp_path / "calls").read_text().splitlines()]
 
     train = importlib.import_module(f"{system}.train")
-    free = getattr(train, "FREE", getattr(train, "FOREIGN", ()))
     made = [word for call in calls for word in call if word.startswith("data/base/")]
     runs = ["small", "mvdiff/base", None]  # what is there before
     for call in calls:
         if call[0] != f"{system}/train.py":
             continue
         words = [str(ROOT / word) if word.endswith(".yaml") else word for word in call[1:]]
-        cfg = config.parse(words, "", train.DEFAULTS, free)
+        cfg = train.parse(words)
         assert cfg.init in runs
         assert cfg.workspace not in runs
         runs.append(cfg.workspace)

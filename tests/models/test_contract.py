@@ -173,7 +173,7 @@ def settings():
 
 before = settings()
 for folder in ("lbm", "stereo", "moge", "pi3", "mvdiff"):
-    for module in ("model", "loss", "weights", "dataset", "plain", "train", "eval", "infer"):
+    for module in ("model", "loss", "weights", "dataset", "train", "eval", "infer"):
         __import__(f"{folder}.{module}")
         for old, new in zip(before, settings()):
             assert old == new, (folder, module, new)

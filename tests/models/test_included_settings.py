@@ -6,11 +6,11 @@ import numpy as np
 import pytest
 import torch
 from runs import ROOT
-from test_sections import parse, stored_run
+from test_sections import parse
 
 from common import config
-from common.resume.weights_digest import weights_digest
 from common.weights import read_tensors
+from common.zoo.digest import weights_digest
 from stereo.baselines import refine
 from stereo.inference.network import choose_settings
 from stereo.metrics import training_metrics
@@ -25,27 +25,23 @@ from stereo.tools.data import textured_pair
         ("mvdiff/small", {"steps": 5, "guidance": 1.0, "crop_size": 0.54}, "b20a724534118719"),
     ],
 )
-def test_stored_settings_and_tensors(file, settings, digest, tmp_path):
+def test_stored_settings_and_tensors(file, settings, digest):
     """Users' runs know their initial weights by this digest."""
     path = ROOT / f"{file}.safetensors"
     assert read_tensors(path)[1]["inference"] == settings
-    assert weights_digest(path, tmp_path) == digest
+    assert weights_digest(path) == digest
 
 
 @pytest.mark.parametrize(
-    "name, init, key, now, then",
+    "name, init, key, value",
     [
-        ("stereo", "small", "train_iters", 1, 3),
-        ("stereo", "base", "val.iters", 1, 8),
-        ("mvdiff", "small", "val.steps", 5, 20),
+        ("stereo", "small", "train_iters", 1),
+        ("stereo", "base", "val.iters", 1),
+        ("mvdiff", "small", "val.steps", 5),
     ],
 )
-def test_a_run_of_0_13_keeps_its_iterations(name, init, key, now, then, tmp_path):
-    assert config.find(parse(name, tmp_path, f"init={init}"), key) == now
-    began = parse(name, tmp_path, f"init={init}", f"{key}={then}")
-    stored_run(began, class_mode="varied", first_format=7, init_section=init)
-    config.save(began, tmp_path / "config.yaml")
-    assert config.find(parse(name, tmp_path, f"init={init}"), key) == then
+def test_a_fine_tuning_has_the_stored_iterations(name, init, key, value, tmp_path):
+    assert config.find(parse(name, tmp_path, f"init={init}"), key) == value
 
 
 @pytest.mark.parametrize("hiera, stored, warns", [(1, 1, True), (1, 8, False), (0, 1, False)])

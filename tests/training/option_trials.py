@@ -2,12 +2,11 @@
 
 A trial stops at the first step whose gradients, rates or weights differ. Its verdict is one of:
 
-    acts, refused, warned   are right
-    SILENT                  repeats the baseline, and no new warning names the option
-    FALSE                   acts, although a warning says that it has no effect
-    ACCEPTED                is misspelt, but trains without a warning
-    UNUSED                  silently leaves a trainable parameter without a gradient: DDP fails
-    CRASH                   ends in a traceback
+    acts, refused   are right
+    SILENT          repeats the baseline
+    ACCEPTED        is misspelt, but trains
+    UNUSED          leaves a trainable parameter without a gradient: DDP fails
+    CRASH           ends in a traceback
 """
 
 import gc
@@ -39,8 +38,8 @@ SCENES = {
 }
 # Bookkeeping that takes longer than a step, with what it returns instead
 SKIPPED = {
-    "common.run.Run._keep_code": None,
-    "common.source.of_scripts": {},
+    "common.source.record": None,
+    "common.source.of_training": {},
     "common.training.launch_log.describe": [],
 }
 
@@ -87,6 +86,14 @@ def _key(word: str) -> str:
     return word.partition("=")[0]
 
 
+def _value(word: str):
+    """The value of key=value, as a user would write it in a file."""
+    text = word.partition("=")[2]
+    if "*" in text and "{" not in text:  # patterns, which YAML would take for aliases
+        return [part.strip(' "') for part in text[1:-1].split(",")]
+    return config.read_yaml(text)
+
+
 class Bench:
     """Runs trials in this process. `words` are a script's module, then its arguments."""
 
@@ -96,20 +103,18 @@ class Bench:
         self.baselines: dict[tuple, Result] = {}
 
     def arguments(self, words: list[str]) -> list[str]:
-        system, script = words[0].split(".")
+        system = words[0].partition(".")[0]
         data = str(runs.generated(self.factory, system, *SCENES[system].split()))
         words = [word.replace("DATA", data) for word in words[1:]]
-        if script == "plain":
-            return [data, str(self.folder / "run"), *words]
         return [*QUIET.split(), f"workspace={self.folder / 'run'}", *words]
 
     def with_file(self, words: list[str], changes: list[str]) -> list[str]:
         """Returns a command that takes the `changes` from a config file of the user's."""
-        options = {_key(it): config.value_of(it.partition("=")[2], None) for it in changes}
+        options = {_key(it): _value(it) for it in changes}
         # A typed section would override the file's key, so it moves there too
         moved = [it for it in words if any(f"{key}.".startswith(f"{_key(it)}.") for key in options)]
         moved = [it for it in moved if _key(it) != "data"]
-        options = {_key(it): config.value_of(it.partition("=")[2], None) for it in moved} | options
+        options = {_key(it): _value(it) for it in moved} | options
         file = self.folder / "mine.yaml"
         file.write_text(yaml.safe_dump(options, sort_keys=False), encoding="utf-8")
         return [*(it for it in words if it not in moved), f"config={file}"]
@@ -129,11 +134,11 @@ class Bench:
         return self.baselines[key]
 
     def train(self, words: list[str], steps: int = 2, baseline: Result | None = None) -> Result:
-        """steps: with 0, the run ends before its first step, once it has given its warnings."""
+        """steps: with 0, the run ends before its first step."""
         result, output = Result(), io.StringIO()
 
         def after_step(optimizer, *_) -> None:
-            frames = (it for it, _ in traceback.walk_stack(None) if it.f_code.co_name == "main")
+            frames = (it for it, _ in traceback.walk_stack(None) if it.f_code.co_name == "train")
             names = next(frames).f_locals
             if "step" not in names:  # the optimizer is only being tried out
                 return
@@ -141,7 +146,7 @@ class Bench:
             for name, weight in model.named_parameters():
                 if weight.requires_grad and weight.grad is None:
                     result.unused.add(name)
-            digest = _digest(optimizer, model, getattr(names.get("state"), "ema", None))
+            digest = _digest(optimizer, model, names.get("ema"))
             result.digests.append(digest)
             if len(result.digests) == steps or (baseline and digest not in baseline.digests):
                 raise Enough
@@ -171,45 +176,34 @@ class Bench:
             except Exception:
                 result.error = "CRASH", traceback.format_exc(-2)
         lines = output.getvalue().splitlines()
-        result.warnings = {it for it in lines if "WARNING" in it or "is ignored because" in it}
+        result.warnings = {it for it in lines if "WARNING" in it}
         result.warnings |= {str(it.message) for it in caught if it.category is UserWarning}
         return result
 
     def verdicts(self, words: list[str], trial: str, steps: int = 2) -> dict[str, tuple[str, str]]:
-        """Returns (verdict, the messages) for the trial "typed" and "in a file"."""
+        """Returns (verdict, message) for the trial "typed", and "in a file" unless it is idle."""
         changes = trial.lstrip("?").split("&")
         baseline = self.baseline(words, steps)
         typed = self.train(words + changes, steps, baseline)
         verdict = judge(typed, baseline, trial)
         if verdict[0] == "SILENT" and steps == 2:  # it may act at random, or after a warm-up
             return self.verdicts(words, trial, 3)
+        if verdict[0] == "refused" and "no effect" in verdict[1]:  # files are not checked for this
+            return {"typed": verdict}
         in_file = self.with_file(words, changes)
         cfg = self.parse(in_file)
         # The initial weights fill in the network and its losses, depending on what is typed
         is_adopted = cfg and cfg.init and re.search(r"\bmodel\.|\bloss\.\w+\.", trial)
-        may_differ = is_adopted and verdict[0] != "warned"
-        if typed.error or may_differ or cfg != self.parse(words + changes):
-            other = self.train(in_file, steps, baseline)
-        elif verdict == ("acts", ""):
-            other = typed
-        else:  # the same training, but perhaps other warnings
-            other = self.train(in_file, 0)
-            other.digests, other.unused = typed.digests, typed.unused
+        may_differ = typed.error or is_adopted or cfg != self.parse(words + changes)
+        other = self.train(in_file, steps, baseline) if may_differ else typed
         return {"typed": verdict, "in a file": judge(other, baseline, trial)}
 
 
 def judge(result: Result, baseline: Result, trial: str) -> tuple[str, str]:
     if result.error:
         return result.error
-    said = "\n".join(sorted(result.warnings - baseline.warnings))
-    key = _key(trial.lstrip("?").split("&")[-1])
-    is_named = key.rpartition(".")[2] in said
     if unused := sorted(result.unused - baseline.unused):
-        return ("warned", said) if is_named else ("UNUSED", ", ".join(unused))
+        return "UNUSED", ", ".join(unused)
     if result.digests == baseline.digests:
-        return "warned" if is_named else "SILENT", said
-    if re.search(rf" {re.escape(key)}\b.* no effect because", said):
-        return "FALSE", said
-    if trial.startswith("?"):
-        return "warned" if is_named else "ACCEPTED", said
-    return "acts", said
+        return "SILENT", ""
+    return "ACCEPTED" if trial.startswith("?") else "acts", ""

@@ -1,10 +1,10 @@
 """Scenes with depth edges whose images show where each pixel comes from, and the augmented samples
-that dataset.py and plain.py make of them.
+that dataset.py makes of them.
 
 Red is 2 x, green is 2 y, and blue tells the frame. Pixel centres are at whole numbers.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import cache
 from importlib import import_module
 from pathlib import Path
@@ -191,12 +191,10 @@ KNOWN = VISIBLE | (_rng.random(IS_INSIDE.shape) < 0.5)
 
 
 def write_lbm(root: Path) -> None:
-    """The same clip twice: in `occluded` with hidden points, in `open` without."""
-    for name, visible in (("occluded", VISIBLE), ("open", np.ones_like(VISIBLE))):
-        for number in range(FRAMES):
-            write_image(root / name / f"clip/frames/{number:03d}.png", painted(number))
-        labels = {"coords": TRACKS.swapaxes(0, 1), "visibility": ~visible.T}
-        np.save(root / name / "clip/clip.npy", labels | {"known": (KNOWN | visible).T})
+    for number in range(FRAMES):
+        write_image(root / f"clip/frames/{number:03d}.png", painted(number))
+    labels = {"coords": TRACKS.swapaxes(0, 1), "visibility": ~VISIBLE.T, "known": KNOWN.T}
+    np.save(root / "clip/clip.npy", labels)
 
 
 # ------------------------------------------------------------------------------ mvdiff
@@ -279,12 +277,3 @@ def config(system: str, options: str):
     """train.py's tiny configuration with these options."""
     words = ["--config", str(ROOT / system / "configs/tiny.yaml"), *options.split()]
     return import_module(f"{system}.train").parse(words)
-
-
-def plain_samples(system: str, samples, **recipe) -> Iterator[dict]:
-    """The first sample of each of some batches of a plain.py, in arrays."""
-    plain = import_module(f"{system}.plain")
-    recipe = plain.PUBLISHED | {"batch_size": 1} | recipe
-    for index in range(SAMPLES):
-        batch = plain.get_batch(samples, recipe, 0, index)
-        yield {name: value[0].numpy() for name, value in batch.items()}

@@ -2,6 +2,7 @@
 
 import io
 import shutil
+import sys
 from contextlib import redirect_stderr, redirect_stdout
 from importlib import import_module
 from pathlib import Path
@@ -12,9 +13,7 @@ import pytest
 import runs
 from systems import SYSTEMS, tiny_data
 
-from common import config
 from common.runtime import watch
-from common.state import TrainState
 
 SHORT = {"max_steps": 1, "save_every": 1, "workers": 0, "accumulation": 1}
 NARROW = {
@@ -29,12 +28,11 @@ class Started(BaseException):
 
 
 def start(words: list[str]) -> SimpleNamespace:
-    """Runs a command up to its first step. Returns its `output`, `cfg` and `state`."""
+    """Runs a command up to its first step. Returns its `output`, and the variables of `train`."""
     found = SimpleNamespace()
 
-    def stop(*arguments, **_):
-        found.cfg = next(it for it in arguments if isinstance(it, config.Config))
-        found.state = next(it for it in arguments if isinstance(it, TrainState))
+    def stop(*_):
+        vars(found).update(sys._getframe(1).f_locals)
         raise Started
 
     train = import_module(f"{Path(words[0]).parent}.train")

@@ -1,5 +1,5 @@
-"""An option that the user sets, typed or in a file, acts, gets a warning or is refused. Every
-trainable parameter gets a gradient, or the run warns. See option_trials.py for the method.
+"""An option that the user types acts or is refused, and acts in a config file too. Every trainable
+parameter gets a gradient. See option_trials.py for the method.
 """
 
 import json
@@ -11,7 +11,8 @@ from option_trials import BASELINES, TRIALS, Bench
 from runs import section
 from systems import NAMES
 
-from common.resume.record import training_options
+from common import config, resume
+from common.weights import matches
 
 pytestmark = pytest.mark.expensive
 
@@ -53,6 +54,9 @@ EXCEPTIONS = {
         "mvdiff-stage1 loss.snr_rule=paper",
         "mvdiff-stage1 noise.timestep_sharing=object",
     ],
+    ("UNUSED", "a single frame has no memory, and the run names its layers"): [
+        "lbm-tiny data.frames=1"
+    ],
     ("UNUSED", "heads without layers are no useful network"): ["pi3-x model.head_depth=0"],
 }
 EXPECTED = {trial: verdict for (verdict, _), trials in EXCEPTIONS.items() for trial in trials}
@@ -60,9 +64,9 @@ LISTED = [case(name, it.lstrip("!"), in_ci=it[0] == "!") for name in TRIALS for 
 
 
 @pytest.mark.parametrize(("name", "trial"), LISTED)
-def test_a_trial_acts_warns_or_is_refused(name, trial, bench, words_of):
+def test_a_trial_acts_or_is_refused(name, trial, bench, words_of):
     found = bench.verdicts(words_of(name), trial)
-    right = EXPECTED.get(f"{name} {trial}", "acts warned refused").split()
+    right = EXPECTED.get(f"{name} {trial}", "acts refused").split()
     assert all(verdict in right for verdict, _ in found.values()), found
 
 
@@ -114,18 +118,6 @@ NETWORKS += [
 @pytest.mark.parametrize(("name", "options"), NETWORKS)
 def test_every_trainable_parameter_gets_a_gradient(name, options, bench, words_of):
     assert not bench.baseline(words_of(name) + options.split(), 1 if options else 2).unused
-
-
-PLAIN = [*NAMES, "lbm-small", "lbm-base", "stereo-small", "stereo-base", "moge-small", "pi3-small"]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("start", PLAIN)  # plain.py refuses the other included files
-def test_every_trainable_parameter_of_plain_gets_a_gradient(start, bench):
-    name, _, size = start.partition("-")
-    words = f"{name}.plain --tiny --accumulation 1 --batch_size {4 if name == 'pi3' else 1}".split()
-    words += ["--init", f"{name}/{size}.safetensors"] if size else []
-    assert not bench.baseline(words, 1).unused
 
 
 # ------------------------------------------------------------------------------ all of own.yaml
@@ -200,7 +192,7 @@ def another(name: str, key: str, value, lora: int | None):
 @pytest.mark.slow
 @pytest.mark.parametrize("lora", [None, 2])
 @pytest.mark.parametrize("name", NAMES)
-def test_every_option_acts_or_is_reported(name, lora, bench, tmp_path):
+def test_every_option_acts_or_is_refused(name, lora, bench, tmp_path):
     """Takes its trials from the config, so that it also tries an option that is added later."""
     # Typed, these would exclude total_batch_size, and override a file's epochs
     (tmp_path / "short.yaml").write_text("accumulation: 1\nsteps: 3")
@@ -209,7 +201,9 @@ def test_every_option_acts_or_is_reported(name, lora, bench, tmp_path):
     assert bench.train(words).digests == bench.baseline(words).digests
     skipped = " ".join(NOT_TRIED.values()).split()
     skipped += ["data", "noise"] if lora else []  # LoRA does not change the batches
-    options = training_options(bench.parse(words), skipped)
+    skipped += [*resume._FREE, *resume._ONE_LAUNCH]
+    options = config.flatten(config.plain(bench.parse(words)), lists=True)
+    options = {key: value for key, value in options.items() if not matches(key, skipped)}
     if name != "mvdiff":
         options = {"encoder_lr": 1e-5, "freeze_encoder": False, "weight_decay": 0} | options
     refused = REFUSED | (REFUSED_WITH_LORA if lora else set())
@@ -217,7 +211,8 @@ def test_every_option_acts_or_is_reported(name, lora, bench, tmp_path):
     for key, value in options.items():
         trial = f"{key}={json.dumps(another(name, key, value, lora))}"
         trial = trial if "[" in trial else trial.replace('"', "")
-        right = ["refused"] if f"{name} {key}" in refused else ["acts", "warned"]
         found = bench.verdicts(words + WITH.get(key, []), trial)
+        is_idle = "in a file" not in found
+        right = ["refused"] if is_idle or f"{name} {key}" in refused else ["acts"]
         wrong += [f"{trial} {way}: {it}" for way, it in found.items() if it[0] not in right]
     assert not wrong, "\n".join(wrong)

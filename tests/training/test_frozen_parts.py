@@ -32,7 +32,7 @@ def train(tiny, tmp_path):
 
 
 def trained(run, step: int = 1) -> list[str]:
-    groups = checkpoint(run, step, "optimizer")["optimizer"]["param_groups"]
+    groups = checkpoint(run, step, "optimizer")["optimizers"][0]["param_groups"]
     return [name for group in groups for name in group["param_names"]]
 
 
@@ -54,15 +54,6 @@ def test_lora_leaves_frozen_parts_frozen(name, option, frozen, train, tmp_path):
         train(name, "lora=2", f"max_steps={step}", option)
         names = trained(tmp_path / "run", step)
         assert names and not [it for it in names if it.startswith(frozen)]
-
-
-@pytest.mark.expensive
-def test_a_run_of_0_10_goes_on_adapting_them(train, tmp_path):
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("common.zoo.lora.frozen_layers", lambda *arguments: [])
-        train("pi3", "lora=2", "freeze_encoder=true")
-    train("pi3", "lora=2", "freeze_encoder=true", "max_steps=2")
-    assert trained(tmp_path / "run", 2)[0].startswith("encoder.")
 
 
 @pytest.mark.parametrize(

@@ -1,13 +1,13 @@
 """Every head of a network is trained or named, and new ones go on old weights."""
 
-import json
 import shutil
+from importlib import import_module
 
 import numpy as np
 import pytest
 import torch
 from repetitions import long_only
-from runs import ROOT, checkpoint, log_of, metrics, script
+from runs import ROOT, call, checkpoint, log_of, metrics, script
 from short_runs import Tiny
 from systems import NAMES
 from test_moge_train import V2
@@ -15,8 +15,8 @@ from torch import nn
 
 from common.files.png import write_png16
 from common.images import write_image
-from common.training.unused_heads import STEPS, UnusedHeads
-from moge import metrics as moge_metrics, train
+from moge import metrics as moge_metrics
+from moge import train
 from moge.nets.geometry import depth_to_points
 from moge.training.loss_table import losses_for
 from moge.weights import build
@@ -57,7 +57,7 @@ def fine_tune(rgbd, workspace, *more, code=0):
 @pytest.mark.expensive
 def test_fine_tuning_moge_2_trains_metres_and_normals(rgbd, tmp_path):
     output = fine_tune(rgbd, tmp_path)
-    assert "own: metric depth" in output and "received no gradient so far" not in output
+    assert "own: metric depth" in output and "no gradient" not in output
     row = metrics(tmp_path)[1]
     assert row["loss/metric_scale"] > 0 and row["loss/normal_map"] > 0
     assert row["loss/mask"] > 0 and row["loss/preserve_normal"] == 0
@@ -72,7 +72,6 @@ def test_depth_without_a_unit_preserves_the_scale_and_says_so(rgbd, tmp_path):
     assert "own: relative depth" in output and "distilling metric_scale" in output
     assert "loss/preserve_metric_scale" in metrics(tmp_path)[1]
     assert "metric AbsRel" not in output
-    assert "not available for this data or model: metric AbsRel" in log_of(tmp_path)
 
 
 def test_the_losses_follow_the_heads_and_keep_what_was_typed():
@@ -98,58 +97,27 @@ def test_the_error_of_normals_is_their_angle():
     assert moge_metrics.normal_errors(tilted, wall)["mae"] == pytest.approx(30, abs=0.01)
 
 
-def test_a_head_is_named_only_if_no_early_step_trains_it():
-    parts = {name: nn.Linear(1, 1) for name in ("always", "late", "never", "frozen", "optional")}
-    model = nn.ModuleDict(parts)
-    model["frozen"].requires_grad_(False)
-    lines = []
-    unused = UnusedHeads(model, lines.append, optional=["optional.*"])
-    for step in range(STEPS + 1):
-        model.zero_grad()
-        factors = {"always": 1, "late": step == 2, "never": 0}
-        sum(factor * model[name](torch.ones(1)) for name, factor in factors.items()).backward()
-        unused.check(finished=False)
-        assert len(lines) == (step >= STEPS - 1)
-    assert lines[0].startswith("WARNING: never received no gradient so far")
-
-
-@pytest.mark.parametrize("every, warned", [(4, True), (2, False)])
-def test_a_run_in_which_most_steps_have_no_gradient_says_so_once(every, warned):
-    model = nn.Sequential(nn.Linear(1, 1))
-    lines = []
-    unused = UnusedHeads(model, lines.append)
-    for step in range(50):
-        model.zero_grad()
-        ((step % every == 0) * model(torch.ones(1))).backward()
-        unused.check(finished=step == 49)
-        assert len(lines) == (warned and step >= 19)
-    assert not warned or lines[0].startswith("WARNING: 15 of the first 20 steps had no gradient")
-
-
-NO_INITIAL = "initial: {function: initial_disparity_loss, weight: 0}"  # or the run adds that term
-WITHOUT_LOSS = {
-    "lbm": ({"loss.regression": 0}, "transformer.offset_head"),
-    "stereo": (
-        {"loss": "{stereo: {last: {function: disparity_l1_loss}, " + NO_INITIAL + "}}"},
-        "classifier",
-    ),
-    "moge": ({"model": json.dumps(V2)}, "normal_head, scale_head"),
-    "pi3": ({"loss.translation": 0, "loss.rotation": 0}, "camera_decoder, camera_head"),
-}
+@pytest.mark.expensive
+@pytest.mark.parametrize("name", NAMES)
+def test_an_ordinary_run_names_no_head(name, tiny):
+    assert "no gradient" not in log_of(tiny.first(name))
 
 
 @pytest.mark.expensive
 @pytest.mark.parametrize("name", NAMES)
-def test_an_ordinary_run_names_no_head(name, tiny):
-    assert "received no gradient so far" not in log_of(tiny.first(name))
+def test_a_head_without_a_loss_is_named_unless_it_is_frozen(name, tiny, monkeypatch):
+    trainer = import_module(f"{name}.train")
 
+    def with_heads(*arguments, build_model=trainer.build_model):
+        model = build_model(*arguments)
+        model.spare_head = nn.Linear(1, 1)
+        model.frozen_head = nn.Linear(1, 1).requires_grad_(False)
+        return model
 
-@pytest.mark.expensive
-@pytest.mark.parametrize("name", WITHOUT_LOSS)
-def test_a_head_without_a_loss_is_named(name, tiny):
-    options, heads = WITHOUT_LOSS[name]
-    output = tiny.train(name, options)
-    assert f"WARNING: {heads} received no gradient so far" in output
+    monkeypatch.setattr(trainer, "build_model", with_heads)
+    assert call(trainer.main, *tiny.words(name)[1:]) == 0
+    (warning,) = [line for line in log_of(tiny.workspace).splitlines() if "no gradient" in line]
+    assert "spare_head" in warning and "frozen_head" not in warning
 
 
 NEW = {

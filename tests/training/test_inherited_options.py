@@ -1,28 +1,22 @@
-"""What a run says of rates and options that it inherits, and of layers that it has not trained."""
+"""The rate that `--lora` gets, and what a run takes from its initial weights or a user's file."""
 
 import json
-import re
 from functools import partial
+from importlib import import_module
 
 import pytest
 import runs
 import systems
 import torch
 from fine_tunings import fine_tune
+from short_runs import Started
 from test_moge_model import V2
 
-from common.run import Run
+from common import config
 from common.weights import read_weights
 from moge.model import MoGeV2
 
 pytestmark = pytest.mark.expensive
-
-LOW_RATE, REPLACED = "LoRA factors train at", "as in the weights"
-PUBLISHED = ("--init_section", "none")  # own.yaml as for published weights
-
-
-class StartedError(BaseException):
-    """Ends a run before its first step."""
 
 
 @pytest.fixture
@@ -31,89 +25,82 @@ def train(tmp_path_factory):
 
 
 @pytest.fixture
-def start(train, tmp_path_factory, monkeypatch):
-    """A function that returns what a new run logs before its first step."""
-    begin = Run.start
+def start(train, tmp_path_factory):
+    """A function that returns the workspace of a new run, which has ended before its first step."""
 
-    def stop(*arguments, **options):
-        begin(*arguments, **options)
-        raise StartedError
+    def stop(*_):
+        raise Started
 
-    def log_of(name: str, *words, **options) -> str:
+    def workspace_of(name: str, *words, **options):
         workspace = tmp_path_factory.mktemp("run")
-        with monkeypatch.context() as patch, pytest.raises(StartedError):
-            patch.setattr(Run, "start", stop)
+        with pytest.MonkeyPatch.context() as patch, pytest.raises(Started):
+            patch.setattr("common.dist.seed_step", stop)
             train(name, workspace, *words, **options)
-        return runs.log_of(workspace)
+        return workspace
 
-    return log_of
-
-
-def lines_with(words: str, log: str) -> list[str]:
-    return [line for line in log.splitlines() if words in line]
+    return workspace_of
 
 
 # ------------------------------------------------------------------------------ LoRA's rate
 
+STEPS = 12
+
+
+def lora_rates(workspace) -> set[float]:
+    rows = runs.parts_table(runs.log_of(workspace))
+    return {float(rate) for part, _, rate, _ in rows if "LoRA" in part and rate != "frozen"}
+
 
 @pytest.mark.parametrize("name", systems.NAMES)
-def test_lora_warns_of_an_inherited_rate_until_the_advice_is_followed(start, name):
-    words = ["--lora", 2, *PUBLISHED, *(["--model.train_conf", "false"] if name == "pi3" else [])]
-    (warning,) = lines_with(LOW_RATE, start(name, *words))
-    advice = re.findall(r"(--\w*lr) ([\d.e-]*\d)", warning)
-    before = float(re.search(rf"{LOW_RATE} ([\d.e-]+)", warning)[1])
-    assert advice and all(float(rate) > before for _, rate in advice)
-    log = start(name, *words, *(word for pair in advice for word in pair))
-    assert LOW_RATE not in log and "lr has no effect" not in log
-    rows = [row for row in runs.parts_table(log) if "LoRA" in row[0] and row[2] != "frozen"]
-    advised = float(advice[0][1])
-    assert rows and all(float(row[2]) == pytest.approx(advised, rel=0.05) for row in rows)
+def test_lora_learns_at_the_rate_that_it_gets(name, train, tmp_path):
+    """Every step has the same batch. At a rate of 5e-5, each of these losses falls by under 3 %."""
+    words = f"--lora 4 --overfit true --val null --steps {STEPS} --max_steps {STEPS} --log_every 1"
+    train(name, tmp_path, *words.split())
+    rows = runs.metrics(tmp_path)
+    print(name, lora_rates(tmp_path), [round(rows[it]["loss/loss"], 4) for it in rows])
+    assert rows[STEPS]["loss/loss"] < 0.9 * rows[1]["loss/loss"]
 
 
-def test_lora_warns_of_the_encoders_rate_if_only_the_other_is_set(start):
-    """Even if the typed rate happens to be the one that own.yaml has for the encoder."""
-    (warning,) = lines_with(LOW_RATE, start("pi3", "--lora", 2, "--lr", 5e-5))
-    assert "--encoder_lr" in warning and "--lr" not in warning
+@pytest.mark.parametrize("section", ["none", "small", "base"])
+@pytest.mark.parametrize("name", systems.NAMES)
+def test_every_section_gives_all_factors_a_high_rate(name, section, start):
+    """Also those in the encoder, which has a far lower rate in a full fine-tuning.
+
+    `none` is own.yaml as for the published weights.
+    """
+    words = ["--lora", 2, "--init_section", section]
+    words += ["--model.train_conf", "false"] if name == "pi3" else []
+    assert min(lora_rates(start(name, *words))) >= 2e-4
 
 
-def test_lora_warns_if_a_users_file_sets_only_the_rank(start, tmp_path):
+@pytest.mark.parametrize("name", systems.NAMES)
+def test_a_users_rate_wins_over_that_of_lora(name, start, tmp_path):
+    (tmp_path / "mine.yaml").write_text("{lora: 2, lr: 3.0e-6}")
+    assert 3e-6 in lora_rates(start(name, "--lora", 2, "--lr", 3e-6))
+    assert 3e-6 in lora_rates(start(name, "--config", tmp_path / "mine.yaml"))
+
+
+@pytest.mark.parametrize("name", systems.NAMES)
+def test_only_runs_with_lora_get_its_rate(name, tmp_path):
+    def parse(*words: str):
+        own = [f"config={name}/configs/own.yaml", "init=official", f"workspace={tmp_path}"]
+        return import_module(f"{name}.train").parse([*own, *words])
+
     (tmp_path / "mine.yaml").write_text("lora: 2")
-    assert LOW_RATE in start("pi3", "--config", tmp_path / "mine.yaml")
-
-
-@pytest.mark.parametrize(
-    ("name", "words", "file"),
-    [
-        ("pi3", "--lora null", "lora: 2"),
-        ("pi3", "--lora 2 --lr 1e-6 --freeze_encoder true", ""),
-        ("pi3", "--lora 2", "{lr: 1.0e-5, encoder_lr: 1.0e-6}"),
-        ("moge", "--lora 2", "optimizer: {type: AdamW, params: [{params: {}, lr: 1.0e-5}]}"),
-        ("mvdiff", "--lora 2", ""),  # `small` has a high rate
-    ],
-)
-def test_chosen_rates_and_full_fine_tuning_get_no_warning(start, tmp_path, name, words, file):
-    (tmp_path / "mine.yaml").write_text(file or "{}")
-    log = start(name, "--config", tmp_path / "mine.yaml", *words.split())
-    assert LOW_RATE not in log and REPLACED not in log
-
-
-def test_a_run_that_was_too_slow_is_not_told_to_lower_its_rate(train, tmp_path):
-    words = "--lora 2 --encoder_lr 1e-30 --val.first true --steps 1"
-    output = train("moge", tmp_path, *words.split())
-    (advice,) = lines_with("Next:", output)
-    assert "another learning rate" in advice and "lower" not in advice
-    assert "untrained" not in output  # the factors are new, but change nothing at first
+    in_file = f"config={tmp_path}/mine.yaml"
+    assert parse(in_file) == parse("lora=2")
+    assert parse(in_file, "lora=null") == parse() != parse("lora=2") | {"lora": None}
 
 
 # ------------------------------------------------------------------------------ a new head
 
 
-def test_the_report_names_a_head_that_the_best_weights_have_untrained(train, tmp_path):
-    """Only the scale head learns, so the score that chooses the best weights cannot improve."""
+def test_a_new_head_can_select_the_best_weights(train, tmp_path):
+    """Only the scale head learns, so the score that usually selects them cannot improve."""
     torch.manual_seed(0)
-    config = V2 | {"scale_head": None}
+    section = V2 | {"scale_head": None}
     init, workspace = tmp_path / "init.pt", tmp_path / "run"
-    torch.save({"model": MoGeV2(**config).state_dict(), "config": config}, init)
+    torch.save({"model": MoGeV2(**section).state_dict(), "config": section}, init)
     groups = [{"params": {"include": ["scale_head.*"]}, "lr": 0.01}, {"params": {}, "lr": 0.0}]
     loss = {"global": {"function": "affine_invariant_global_loss", "weight": 1}}
     loss["global"]["params"] = {"align_resolution": 4}
@@ -121,20 +108,16 @@ def test_the_report_names_a_head_that_the_best_weights_have_untrained(train, tmp
     words = "--init_allow scale_head --data.datasets.0.depth_unit 1 --val.first true --steps 2"
     words = [*words.split(), "--model.scale_head", json.dumps(V2["scale_head"])]
     words += ["--optimizer.params", json.dumps(groups), "--loss", json.dumps({"sfm": loss})]
-    words += ["--preserve", "[]"]
+    words += ["--preserve", "[]", "--val.select_by", "depth_metric.rel"]
     train("moge", workspace, *words, init=init)
-    output = train("moge", workspace, *words, "--max_steps", 2, init=init)  # resumes
+    train("moge", workspace, *words, "--max_steps", 2, init=init)  # resumes
 
-    (warning,) = lines_with("untrained", output)
-    assert f"in scale_head. --checkpoint {workspace}:2 " in warning
     scores = json.loads((workspace / "progress.json").read_text())["scores"]
-    shown = re.search(r"metric AbsRel ([\d.]+)\D+-> ([\d.]+)", warning).groups()
-    for step, text in zip("02", shown, strict=True):
-        digits = len(text.partition(".")[2])
-        assert text == f"{100 * scores[step]['own']['depth_metric.rel']:.{digits}f}"
-    (best, about), (last, _) = read_weights(workspace), read_weights(f"{workspace}:2")
-    assert about["step"] == 0
-    assert {place.split(".")[1] for place in runs.difference(best, last)} == {"scale_head"}
+    errors = {int(step): it["own"]["depth_metric.rel"] for step, it in scores.items()}
+    best, about = read_weights(workspace)
+    assert about["step"] == min(errors, key=errors.get) > 0
+    first, _ = read_weights(workspace / "checkpoint/start.pt")
+    assert {place.split(".")[1] for place in runs.difference(best, first)} == {"scale_head"}
 
 
 # ------------------------------------------------------------------------------ adopted options
@@ -142,55 +125,29 @@ def test_the_report_names_a_head_that_the_best_weights_have_untrained(train, tmp
 
 @pytest.mark.parametrize(
     ("name", "key", "value", "stored"),
-    [
-        ("lbm", "input_size", "[384, 512]", "[192, 256]"),
-        ("stereo", "max_disp", "416", "64"),
-    ],
+    [("lbm", "input_size", [384, 512], [192, 256]), ("stereo", "max_disp", 416, 64)],
 )
-def test_a_value_of_the_users_file_is_not_replaced_silently(
+def test_a_value_of_the_users_file_holds_even_if_it_is_the_default(
     start, tmp_path, name, key, value, stored
 ):
     file = tmp_path / "mine.yaml"
     file.write_text(f"model: {{{key}: {value}}}")
-    (warning,) = lines_with(REPLACED, start(name, "--config", file))
-    assert f"model.{key} is {stored} {REPLACED}, not {value} as in {file}" in warning
-    assert REPLACED not in start(name, "--config", file, f"--model.{key}", value)
+    assert config.read(start(name) / "config.yaml").model[key] == stored
+    assert config.read(start(name, "--config", file) / "config.yaml").model[key] == value
 
 
-def test_values_that_are_obeyed_get_no_warning(start, tmp_path):
-    (tmp_path / "mine.yaml").write_text("model: {max_disp: 32, corr_radius: 4}")
-    assert REPLACED not in start("stereo", "--config", tmp_path / "mine.yaml")
-
-
-def test_values_of_shipped_files_get_no_warning(start, train, tmp_path):
+def test_values_of_shipped_files_yield_to_the_weights(start, train, tmp_path):
     """own.yaml has `train_conf: false` for `small`, and these weights descend from it."""
-    train("pi3", tmp_path, "--model.train_conf", "true", "--validate_every", 0)
-    assert REPLACED not in start("pi3", init=tmp_path)
+    train("pi3", tmp_path, "--model.train_conf", "true", "--val", "null")
+    assert config.read(start("pi3", init=tmp_path) / "config.yaml").model.train_conf
 
 
-# ------------------------------------------------------------------------------ mvdiff's views
-
-
-@pytest.fixture(scope="module")
-def four_views(tmp_path_factory):
+def test_a_users_file_overrides_the_views_of_the_weights(train, tmp_path, tmp_path_factory):
     data = systems.tiny_data(tmp_path_factory, "mvdiff")
     options = {"model.sparse_mv_attention": "true", "max_steps": 1, "workers": 0}
     options |= {"model.block_out_channels": "[16,16]", "model.layers_per_block": 1}
-    make = lambda folder: runs.script(*systems.SYSTEMS["mvdiff"].words(data, folder, options))
-    return runs.once(tmp_path_factory, "four_views", make)
-
-
-def test_a_users_file_overrides_the_views_of_the_weights(train, four_views, tmp_path):
+    runs.script(*systems.SYSTEMS["mvdiff"].words(data, tmp_path / "four_views", options))
     (tmp_path / "mine.yaml").write_text("{model: {num_views: 6}, validate_every: 0}")
-    train("mvdiff", tmp_path / "run", "--config", tmp_path / "mine.yaml", init=four_views)
+    words = "--config", tmp_path / "mine.yaml"
+    train("mvdiff", tmp_path / "run", *words, init=tmp_path / "four_views")
     assert runs.checkpoint(tmp_path / "run", 1)["config"]["num_views"] == 6
-
-
-def test_a_run_of_0_16_resumes_with_its_six_views(train, four_views, tmp_path, monkeypatch):
-    with monkeypatch.context() as patch:
-        patch.setattr("mvdiff.weights.adopt_views", lambda *_: None)
-        train("mvdiff", tmp_path, "--validate_every", 0, init=four_views)
-    output = train("mvdiff", tmp_path, "--validate_every", 0, "--max_steps", 2, init=four_views)
-    config = runs.checkpoint(tmp_path, 2)["config"]
-    assert (config["num_views"], config["sparse_mv_attention"]) == (6, False)
-    assert "num_views" not in output

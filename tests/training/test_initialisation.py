@@ -1,4 +1,4 @@
-"""Every train.py and plain.py starts as the official code does. Each runs up to its first step.
+"""Every train.py starts as the official code does. Each runs up to its first step.
 
 tests/parity/initialisation/FOLDER.json has what was measured on the official classes, with PyTorch
 2.14. `init` (for `state_dict()`) and `training` (for its parameters) are lists of rules: the first
@@ -96,13 +96,11 @@ DELIBERATE = {
 
 
 class Case(NamedTuple):
-    """network: a key of OFFICIAL. files: writes the stand-ins. config: a file in configs/, or for a
-    plain.py its arguments. model, options: entries of the config or of the published recipe. part:
-    the module that the rules are for.
+    """network: a key of OFFICIAL. files: writes the stand-ins. config: a file in configs/.
+    model, options: entries of the config. part: the module that the rules are for.
     """
 
     network: str
-    script: str
     files: Callable[[], Weights] = dict
     config: str = ""
     model: dict = {}
@@ -114,12 +112,7 @@ class Case(NamedTuple):
         return self.network.partition(".")[0]
 
     def __str__(self) -> str:
-        config = self.config if self.script == "train" else ""
-        return "-".join(filter(None, [self.network.replace(".", "-"), self.script, config]))
-
-
-def both(network: str, files: Callable[[], Weights], **settings) -> list[Case]:
-    return [Case(network, script, files, **settings) for script in ("train", "plain")]
+        return "-".join(filter(None, [self.network.replace(".", "-"), self.config]))
 
 
 def pi3_for_pi3x() -> Weights:
@@ -131,42 +124,26 @@ def pi3_for_pi3x() -> Weights:
 earlier_pi3 = partial(narrow.whole_pi3, "earlier.safetensors", confidence=False)
 earlier_mvdiff = partial(narrow.diffusion_pipeline, "earlier", is_multi_view=True)
 GLOBAL_PI3 = narrow.PI3 | {"use_global_points": True}
+RANDOM_DINOV2 = {"allow_random_backbone": True}
 CASES = [
-    *both("lbm.paper", narrow.resnet18),
-    *both("stereo.paper", narrow.stereo_branches, model=narrow.STEREO),
-    *both("moge.v1", partial(narrow.dinov2, "backbone."), model=narrow.MOGE_1),
-    Case("moge.v1", "train", partial(narrow.dinov2, "backbone."), "v1.json", narrow.MOGE_1),
-    Case("moge.v2", "train", partial(narrow.dinov2, "encoder.backbone."), "v2.json", narrow.MOGE_2),
+    Case("lbm.paper", narrow.resnet18),
+    Case("stereo.paper", narrow.stereo_branches, model=narrow.STEREO),
+    Case("moge.v1", partial(narrow.dinov2, "backbone."), model=narrow.MOGE_1),
+    Case("moge.v1", partial(narrow.dinov2, "backbone."), "v1.json", narrow.MOGE_1),
+    Case("moge.v2", partial(narrow.dinov2, "encoder.backbone."), "v2.json", narrow.MOGE_2),
+    Case("moge.random_dinov2", model=narrow.MOGE_1, options=RANDOM_DINOV2, part="backbone"),
+    Case("pi3.random", model=GLOBAL_PI3, options={"load_vggt": False, "freeze_encoder": False}),
+    Case("pi3.stage_1", narrow.vggt, "train_pi3_lowres.yaml", narrow.PI3),
     *(
-        Case("moge.random_dinov2", script, model=narrow.MOGE_1, options=options, part="backbone")
-        for script, options in (
-            ("train", {"allow_random_backbone": True}),
-            ("plain", {"init": None}),
-        )
-    ),
-    *(
-        Case("pi3.random", script, model=GLOBAL_PI3, options=options | {"freeze_encoder": False})
-        for script, options in (
-            ("train", {"load_vggt": False}),
-            ("plain", {"init": None}),
-        )
-    ),
-    Case("pi3.stage_1", "train", narrow.vggt, "train_pi3_lowres.yaml", narrow.PI3),
-    Case("pi3.stage_1", "plain", narrow.vggt, model=narrow.PI3),
-    *(
-        Case(network, "train", earlier_pi3, config, narrow.PI3, {"init": "earlier.safetensors"})
+        Case(network, earlier_pi3, config, narrow.PI3, {"init": "earlier.safetensors"})
         for network, config in (
             ("pi3.stage_2", "train_pi3_highres.yaml"),
             ("pi3.stage_3", "train_pi3_conf.yaml"),
         )
     ),
-    Case("pi3.pi3x", "train", pi3_for_pi3x, "train_pi3x.yaml", narrow.PI3 | narrow.PI3X),
-    Case(
-        "mvdiff.stage_1", "train", narrow.image_variations, "image.yaml", {}, {"init": "variations"}
-    ),
-    Case("mvdiff.stage_1", "plain", narrow.image_variations),
-    Case("mvdiff.stage_2", "train", earlier_mvdiff, "joint.yaml", options={"init": "earlier"}),
-    Case("mvdiff.stage_2", "plain", earlier_mvdiff, "--stage 2 --init earlier"),
+    Case("pi3.pi3x", pi3_for_pi3x, "train_pi3x.yaml", narrow.PI3 | narrow.PI3X),
+    Case("mvdiff.stage_1", narrow.image_variations, "image.yaml", {}, {"init": "variations"}),
+    Case("mvdiff.stage_2", earlier_mvdiff, "joint.yaml", options={"init": "earlier"}),
 ]
 
 
@@ -225,28 +202,15 @@ def start_train(case: Case, monkeypatch, tmp_path_factory) -> Start:
     options = data_options(case.system, tiny_data(tmp_path_factory, case.system))
     options |= {"workspace": "out", "workers": 0, "data.check": False, "vis_every": 0}
     words += as_words(options | case.options) + as_words(case.model, "model.")
-    monkeypatch.setattr(data.Batches, "__next__", lambda _: [])
+    monkeypatch.setattr(data, "batches", lambda *_: repeat([]))
     arguments = until_first_step(train, words, monkeypatch)
-    state = arguments["state"]
+    (optimizer,) = arguments["optimizers"]
 
     def set_rates(step: int) -> None:
-        """The script's own step, without a batch, as far as the check before the update."""
-        with mock.patch.object(state.guard, "check", side_effect=Stop), pytest.raises(Stop):
+        """The script's own step, without a batch, as far as the update."""
+        with mock.patch.object(optimizer, "step", side_effect=Stop), pytest.raises(Stop):
             train.train_step(**arguments | {"step": step})
 
-    return Start(state.model, state.optimizer, peak_rates(state.optimizer, set_rates))
-
-
-def start_plain(case: Case, monkeypatch) -> Start:
-    plain = import_module(f"{case.system}.plain")
-    model = {"model": plain.PUBLISHED["model"] | case.model}
-    monkeypatch.setattr(plain, "PUBLISHED", plain.PUBLISHED | case.options | model)
-    monkeypatch.setattr(plain, "Samples", mock.Mock())
-    monkeypatch.setattr(plain, "SummaryWriter", mock.Mock())
-    monkeypatch.setattr(plain, "_stream_batches", lambda *_: repeat({}))
-    arguments = until_first_step(plain, ["data", "out", *case.config.split()], monkeypatch)
-    optimizer = arguments["optimizer"]
-    set_rates = lambda step: plain.set_lr(optimizer, step, arguments["recipe"])
     return Start(arguments["net"], optimizer, peak_rates(optimizer, set_rates))
 
 
@@ -369,10 +333,7 @@ def mode_of(model: nn.Module) -> dict:
 def test_a_training_starts_as_officially(case, monkeypatch, tmp_path, tmp_path_factory):
     narrow.isolate(monkeypatch, tmp_path)
     pretrained = case.files()
-    if case.script == "train":
-        start = start_train(case, monkeypatch, tmp_path_factory)
-    else:
-        start = start_plain(case, monkeypatch)
+    start = start_train(case, monkeypatch, tmp_path_factory)
     model = start.model.get_submodule(case.part)
     official, ours = OFFICIAL[case.network], DELIBERATE.get(case.network, {})
 

@@ -12,7 +12,7 @@ from short_runs import Tiny
 from systems import NAMES
 from torch import Tensor, nn
 
-from common.training.unused_heads import STEPS, UnusedHeads
+from common.log import Logger
 from common.zoo import lora
 from moge.nets.dinov2 import PLAIN, REGISTERS, DINOv2
 from moge.nets.timm_vit import TimmViT
@@ -121,31 +121,23 @@ class Block(nn.Module):
         return F.linear(x, self.second.weight) if self.reads_weight else self.second(x)
 
 
-def warnings_of(reads_weight: bool, frozen: bool = False, optional=(), spare=False) -> list[str]:
+def warnings_of(reads_weight: bool, frozen: bool = False) -> list[str]:
     model = nn.ModuleDict({"block": Block(reads_weight)})
-    if spare:
-        model["spare"] = Block(False)
     lora.add_lora(model, 2, ["*"], unused=[model.block.second] * frozen)
-    said = []
-    heads = UnusedHeads(model, said.append, optional)
-    for step in range(STEPS + 1):
-        model.block(torch.randn(4, 3)).square().sum().backward()
-        heads.check(finished=step == STEPS)
-        model.zero_grad()
-    return said
+    model.block(torch.randn(4, 3)).square().sum().backward()
+    log = Logger("unused")
+    log.name_untrained(model)
+    return log.early_lines
 
 
-def test_a_layer_whose_weight_is_read_directly_is_named_once():
+def test_a_layer_whose_weight_is_read_directly_is_named():
     (line,) = warnings_of(reads_weight=True)
-    assert "block.second" in line and "lora_layers" in line
+    assert "block.second" in line and "block.first" not in line
 
 
 def test_factors_that_train_or_are_not_meant_to_get_no_warning():
     assert warnings_of(reads_weight=False) == []
     assert warnings_of(reads_weight=True, frozen=True) == []
-    assert warnings_of(reads_weight=False, optional=["spare.*"], spare=True) == []
-    (line,) = warnings_of(reads_weight=False, spare=True)  # the whole part is reported
-    assert "spare" in line and "lora_layers" not in line
 
 
 @pytest.mark.expensive
@@ -153,4 +145,4 @@ def test_factors_that_train_or_are_not_meant_to_get_no_warning():
 def test_an_ordinary_run_gets_no_warning(name, tmp_path, tmp_path_factory):
     tiny = Tiny(tmp_path, tmp_path_factory)
     output = tiny.train(name, {"lora": 2})
-    assert "LoRA factors" in runs.log_of(tiny.workspace) and "lora_layers" not in output
+    assert "LoRA factors" in runs.log_of(tiny.workspace) and "no gradient" not in output

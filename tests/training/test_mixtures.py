@@ -4,7 +4,6 @@ import json
 import re
 import shutil
 from collections import Counter
-from types import SimpleNamespace
 
 import cv2
 import pytest
@@ -17,7 +16,6 @@ import moge.train
 import moge.weights
 import stereo.train
 from common import config
-from moge.command_line import warn_of_low_resolution
 from stereo.dataset import StereoDataset, StereoSet, open_data, training_data
 
 
@@ -46,23 +44,23 @@ def without_labels(source, folder, files="*"):
 @pytest.mark.expensive
 @pytest.mark.parametrize("name, size", [("stereo", "4 pairs"), ("moge", "4 images")])
 def test_shares_are_printed_and_an_unused_set_need_not_exist(name, size, tiny, tmp_path):
-    options = entries(name, 1.5, "0.5", 0) | {"data.datasets.2.path": tmp_path / "missing"}
-    output = tiny.start(name, options)
+    missing = str(tmp_path / "missing")
+    output = tiny.start(name, entries(name, 1.5, "0.5", 0, path=missing))
     assert f"training set a: {size}, 75 % of the samples" in output
     assert f"training set b: {size}, 25 % of the samples" in output
-    assert "WARNING: data.datasets.2.path has no effect because data.datasets.2.weight" in output
 
 
 @pytest.mark.expensive
-def test_pi3_prints_shares_and_warns_of_a_root_without_weight(tiny, tmp_path_factory):
+def test_pi3_prints_shares_and_refuses_a_root_without_weight(tiny, tmp_path_factory):
     own = generated(
         tmp_path_factory, "pi3", *"--scenes 1 --frames 2 --size 48x64 --fov 60 70".split()
     )
-    options = {"data.folder.root": own, "data.weights.folder": 1, "data.co3d.root": "mine"}
+    options = {"data.folder.root": own, "data.weights.folder": 1}
     options["data.weights.tartanair"] = 7999
+    error = tiny.train("pi3", options, {"data.co3d.root": "mine"}, code=2).splitlines()[-1]
+    assert "data.co3d.root" in error and "data.weights.co3d" in error
     output = tiny.train("pi3", options)
     assert "training set folder: 1 sequence, 0.0125 % of the samples" in output
-    assert "WARNING: data.co3d.root has no effect because data.weights.co3d is 0" in output
 
 
 @pytest.mark.parametrize(
@@ -124,7 +122,10 @@ def test_a_sparse_set_beside_a_dense_one_gets_a_warning(label, tiny):
 @pytest.mark.expensive
 def test_validation_sets_have_rows_and_one_without_labels_is_left_out(tiny, tmp_path):
     data = tiny.data("stereo")
-    paths = {"a": data / "val", "b": data / "train"}
+    other = generated(
+        tiny.factory, "stereo", *"--scenes 0 --val_scenes 2 --size 64x96 --seed 9".split()
+    )
+    paths = {"a": data / "val", "b": other / "val"}
     paths["empty"] = without_labels(data / "val", tmp_path / "empty")
     sets = json.dumps([{"name": name, "path": str(path)} for name, path in paths.items()])
     output = tiny.train("stereo", {"val.datasets": sets, "val.first": True})
@@ -156,27 +157,6 @@ def test_init_from_a_finished_run_gets_no_warning(tiny, tmp_path):
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("low, steps, warns", [(0, 5, False), (5, 5, True), (5, 50, False)])
-def test_moge_warns_of_a_schedule_that_ends_at_low_resolution(low, steps, warns, tiny):
-    """That `max_steps` ends a trial earlier is no reason to change the recipe."""
-    options = {"model.num_tokens_range": "[12,20]", "low_resolution_training_steps": low}
-    options["steps"] = steps
-    output = tiny.start("moge", options)
-    assert ("WARNING: all steps use 12 tokens, but validation" in output) == warns
-
-
-@pytest.mark.parametrize(
-    "recipe, steps, count", [("own.yaml", 60, 0), ("own.yaml", 200, 0), ("v2.json", 60, 1)]
-)
-def test_a_recipe_for_low_resolution_alone_gets_no_warning(recipe, steps, count):
-    words = ["--config", str(ROOT / "moge/configs" / recipe), "--init", "base", f"steps={steps}"]
-    lines = []
-    model = SimpleNamespace(num_tokens_range=[12, 20])
-    warn_of_low_resolution(moge.train.parse(words), model, steps, lines.append)
-    assert len(lines) == count
-
-
-@pytest.mark.expensive
 def test_one_changed_key_keeps_the_rest_of_moges_architecture(tmp_path, tmp_path_factory):
     data = tiny_data(tmp_path_factory, "moge")
     words = "--init small --steps 1 --workers 0 --val null --data.replay 0 --data.check false"
@@ -191,7 +171,7 @@ def test_a_changed_key_may_be_nested_or_have_its_default_value(monkeypatch):
     monkeypatch.setattr(moge.weights, "_read_supported", lambda *_: ({}, {"config": stored}))
     words = "--init any.pt model.encoder.dim_out=16 model.num_tokens_range=[1200,2500]"
     cfg = moge.train.parse(words.split())
-    moge.weights.adopt_arguments(cfg, None)
+    moge.weights.adopt_arguments(cfg)
     encoder = {"backbone": "b", "dim_out": 16}
     assert cfg.model == {"encoder": encoder, "num_tokens_range": [1200, 2500], "neck": {}}
 

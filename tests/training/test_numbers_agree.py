@@ -6,13 +6,11 @@ import shutil
 import numpy as np
 import pytest
 from repetitions import one_of
-from runs import ROOT, log_of, once, script
+from runs import ROOT, script
 from short_runs import Tiny
 from systems import NAMES, tiny_data
 
 from common.runtime.bars import progress_bar
-from common.scoring.results import Measure, Progress, Result
-from common.scoring.report import Report
 from mvdiff.eval import summary
 from mvdiff.eval import table as mvdiff_table
 from mvdiff.readers import spread_over_meshes
@@ -26,29 +24,7 @@ INPUTS = {
 }
 
 
-def report_of(before: dict, after: dict, sources=None) -> Report:
-    """Of a run whose sets have these errors, on 10 samples."""
-    progress = Progress([Measure("epe", "EPE", "px")], 0.05, 0, {})
-    for step, errors in enumerate((before, after)):
-        mean = {"epe": float(np.mean(list(errors.values())))}
-        sets = {name: {"epe": error} for name, error in errors.items()}
-        samples = dict.fromkeys(map(str, range(10)), mean)
-        progress.add(step, {"own": Result(mean, samples, sets=sets, sources=sources or {})})
-    return Report(progress, "object", source=("mesh", "meshes"))
-
-
-def test_the_verdict_names_a_set_that_got_worse():
-    report = report_of({"a": 4.0, "b": 2.0}, {"a": 1.5, "b": 3.0})
-    assert report.verdict() == "Improved: EPE fell 25.0%. Worse than before: EPE on b rose 50.0%."
-    assert report.table()[-1].split() == "EPE on b (px) ↓ 2.000 3.000 +50.0%".split()
-
-
 def test_samples_of_one_source_count_as_one():
-    report = report_of({"a": 4.0}, {"a": 2.0}, {str(n): str(n % 2) for n in range(10)})
-    assert report.table()[0] == "10 validation objects from 2 meshes"
-    assert report.verdict().startswith(
-        "Inconclusive: EPE fell 50.0%, but on only 10 objects from 2"
-    )
     rows = [{"object": f"{'ab'[n % 2]}_pose{n}", "psnr": 20 + 2 * (n % 2)} for n in range(10)]
     assert summary(rows)["error"]["psnr"] == pytest.approx(1)
     assert spread_over_meshes(["a_pose0", "a_pose1", "b_pose0", "b_pose1", "c"]) == [0, 2, 4, 1, 3]
@@ -68,13 +44,12 @@ def test_mvdiff_counts_and_draws_meshes(tmp_path, tmp_path_factory):
     options = {"data.root": tmp_path / "data", "val.objects": 4, "val.steps": 1, "val.drawn": 2}
     output = Tiny(tmp_path, tmp_path_factory).train("mvdiff", options)
     assert "1 object for training, 4 objects from 2 meshes held out" in output
-    assert "only 4 validation objects from 2 meshes; use at least 10 meshes" in output
 
 
 @pytest.mark.expensive
-def test_pi3_counts_sequences(tmp_path, tmp_path_factory):
+def test_pi3_counts_its_samples(tmp_path, tmp_path_factory):
     output = Tiny(tmp_path, tmp_path_factory).train("pi3", {"val.samples.tartanair": 3})
-    assert "\n3 validation samples from 1 sequence" in output
+    assert "\n3 validation samples" in output
 
 
 @pytest.mark.expensive
@@ -106,10 +81,8 @@ def test_the_card_has_the_score_of_the_table_and_the_folder_its_licences(
     card = (tmp_path / "shared/README.md").read_text(encoding="utf-8")
 
     before = re.search(r"^median error \(px\) ↓ +(\S+)", table, re.MULTILINE)[1]
-    assert f"| median error (px) ↓ | {float(before):g} |" in card and "as infer.py runs" in card
+    assert f"| median error (px) ↓ | {float(before):g} |" in card
     assert "`trainers3d.lbm.weights`" in card
-    log = log_of(tmp_path / "run")
-    assert "--no-refine" not in log and re.search(r"final evaluation: AJ .* -> .*refined AJ", log)
     assert "official code cannot load" in output and "official demos" not in output
     licence = (tmp_path / "shared/LICENSE").read_text()
     assert all((ROOT / file).read_text() in licence for file in ("LICENSE", "docs/apache-2.0.txt"))
@@ -120,16 +93,6 @@ def test_the_licence_texts_that_travel_with_common_are_the_repositorys():
     for name, file in (("mit", "LICENSE"), ("apache-2.0", "docs/apache-2.0.txt")):
         copy = ROOT / "common/zoo/licence_texts" / f"{name}.txt"
         assert copy.read_bytes() == (ROOT / file).read_bytes()
-
-
-@pytest.mark.expensive
-def test_mvdiff_reports_another_crop_size(tmp_path, tmp_path_factory):
-    words = "--config mvdiff/configs/own.yaml --init small --steps 1 --workers 0 --batch_size 1"
-    words += " --val.objects 1 --val.steps 1 --val.keep off --data.replay 0 --data.check false"
-    make = lambda folder: script("-m", "synth", "mvdiff", folder, "--scenes", 2, "--size", "64x64")
-    data = once(tmp_path_factory, "two_objects", make)
-    output = script("mvdiff/train.py", *words.split(), "--data", data, "--workspace", tmp_path)
-    assert re.search(r"Settings changed.*crop size \d+ instead of crop size \d+", output)
 
 
 @pytest.mark.expensive

@@ -5,7 +5,6 @@ import shutil
 from argparse import Namespace
 from importlib import import_module
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 import runs
@@ -20,6 +19,7 @@ from systems import SYSTEMS, tiny_data
 from test_run_sequences import home  # noqa: F401
 
 import lbm.weights
+import stereo.command_line
 import stereo.weights
 from common import config
 from common.files.disk import tell_once
@@ -70,12 +70,12 @@ def after_a_warm_up(schedule: dict) -> dict:
 
 @expensive
 @pytest.mark.parametrize("name", BOTH)
-def test_rates_that_one_cycle_replaces_are_named(name, command):
-    schedule = ONE_CYCLE | {"params": ONE_CYCLE["params"] | {"cycle_momentum": True}}
-    found = start(command(name, {"lr": 7e-5, "encoder_lr": 2e-6}, {"lr_scheduler": schedule}))
-    [rates] = warnings_in(found.output, "max_lr")
-    assert "optimizer.params.0.lr" in rates and "encoder_lr" in rates
-    assert len(warnings_in(found.output, "cycle_momentum")) == 1
+@pytest.mark.parametrize("key", ["lr", "encoder_lr"])
+def test_a_rate_that_one_cycle_replaces_is_refused(name, key, command):
+    error = script(*command(name, {key: 7e-5}, {"lr_scheduler": ONE_CYCLE}), code=2).splitlines()[
+        -1
+    ]
+    assert "max_lr" in error and ("encoder_lr" in error) == (key == "encoder_lr")
 
 
 @expensive
@@ -86,9 +86,9 @@ def test_rates_that_one_cycle_replaces_are_named(name, command):
         pytest.param("moge", 7e-5, after_a_warm_up(ONE_CYCLE), id="used earlier"),
     ],
 )
-def test_rates_that_take_effect_get_no_warning(name, rate, schedule, command):
+def test_rates_that_take_effect_are_accepted(name, rate, schedule, command):
     found = start(command(name, {"lr": rate, "encoder_lr": rate}, {"lr_scheduler": schedule}))
-    assert warnings_in(found.output, "OneCycleLR", "encoder_lr", "cycle_momentum") == []
+    assert {group["lr"] for group in found.optimizers[0].param_groups} == {rate}
 
 
 @expensive
@@ -101,7 +101,7 @@ def test_rates_that_take_effect_get_no_warning(name, rate, schedule, command):
     ],
 )
 def test_a_rate_of_0_is_refused_before_any_work(name, schedule, command, monkeypatch):
-    monkeypatch.setattr(Validation, "start", lambda *_: pytest.fail("the validation began"))
+    monkeypatch.setattr(Validation, "resume", lambda *_: pytest.fail("the validation began"))
     words = command(name, SYSTEMS[name].validate | {"encoder_lr": 0}, {"lr_scheduler": schedule})
     output = script(*words, code=2)
     [error] = [line for line in output.splitlines() if line.startswith("error")]
@@ -128,35 +128,21 @@ def train_trivially(folder: Path, **options) -> trivial.Outcome:
 
 
 @pytest.mark.parametrize("state", ["checkpoint", "checkpoint-500", "ckpts/checkpoint_7"])
-def test_a_run_of_another_trainer_is_named_once_and_kept(state, home):  # noqa: F811
+def test_a_run_of_another_trainer_is_kept(state, home):  # noqa: F811
     file = home / "run" / state / "optimizer.bin"
     file.parent.mkdir(parents=True)
     file.write_bytes(b"moments")
-    first = train_trivially(home)
-    assert first.first_step == 0 and len(warnings_in(first.output, "docs/training.md")) == 1
-    second = train_trivially(home, max_steps=3)
-    assert second.first_step == 2 and warnings_in(second.output, "docs/training.md") == []
+    assert train_trivially(home).first_step == 0
+    assert train_trivially(home, max_steps=3).first_step == 2
     assert file.read_bytes() == b"moments"
 
 
-def test_weights_in_a_workspace_are_no_run_of_another_trainer(home):  # noqa: F811
-    (home / "run/ckpts/best").mkdir(parents=True)
-    (home / "run/ckpts/best/pytorch_model.bin").touch()
-    assert warnings_in(train_trivially(home).output, "docs/training.md") == []
-
-
-def test_a_run_that_continues_from_a_file_names_init(home):  # noqa: F811
+def test_a_run_that_starts_from_a_checkpoints_file_continues_it(home):  # noqa: F811
     train_trivially(home)
     options = {"checkpoint": "run/checkpoint/00000002.pt", "workspace": "second", "max_steps": 4}
     second = train_trivially(home, **options)
-    assert second.first_step == 2 and "`init`" in second.output.splitlines()[0]
+    assert second.first_step == 2
     assert "WARNING" not in second.output
-
-
-def test_a_run_that_rolls_back_does_not_name_init(home):  # noqa: F811
-    train_trivially(home, max_steps=4)
-    again = train_trivially(home, checkpoint=2, max_steps=4)
-    assert again.first_step == 2 and "`init`" not in again.output
 
 
 # ------------------------------------------------------------------------------ stereo
@@ -222,17 +208,18 @@ def test_convert_refuses_an_unknown_range(openstereo, tmp_path):
 @pytest.mark.parametrize("words", [[], ["model.max_disp=96"]])
 def test_init_warns_of_an_unknown_range(words, openstereo, capsys):
     cfg = import_module("stereo.train").parse([f"init={openstereo}", *words])
-    model = stereo.weights.build_model(cfg, SimpleNamespace(text=print, detail=print))
+    stereo.command_line.complete(cfg)
     assert len(warnings_in(capsys.readouterr().out, "model.max_disp")) == (0 if words else 1)
-    assert model.max_disp == (96 if words else 416)
+    assert cfg.model.max_disp == (96 if words else 416)
 
 
 @expensive
-def test_an_unused_aspect_ratio_of_a_data_set_gets_a_warning(command):
+def test_an_unused_aspect_ratio_of_a_data_set_is_refused_only_if_typed(command):
+    typed = {"data.datasets.0.aspect_ratio_range": "[0.5,2]"}
+    error = script(*command("stereo", typed), code=2).splitlines()[-1]
+    assert "data.datasets.0.aspect_ratio_range" in error and "data.image_sizes" in error
     file = {"data": {"datasets": [{"name": "theirs", "aspect_ratio_range": [0.5, 2.0]}]}}
-    found = start(command("stereo", {}, file))
-    [warning] = warnings_in(found.output, "data.datasets.0.aspect_ratio_range")
-    assert "data.image_sizes" in warning
+    assert start(command("stereo", {}, file)).cfg.data.datasets[0].name == "theirs"
 
 
 @expensive
@@ -303,7 +290,7 @@ STAGE_2 = {"unet_from_pretrained_kwargs": {"cd_attention_mid": True}}
 def test_cross_domain_attention_implies_both_domains(file, expected, mvdiff):
     found = start(mvdiff({}, file))
     assert found.cfg.data.pred_type == expected
-    assert found.state.model.joins_domains == (expected == "joint")
+    assert found.model.joins_domains == (expected == "joint")
 
 
 @expensive
@@ -333,7 +320,7 @@ def test_a_new_run_warns_of_what_it_ignores_in_a_unet_config(unet_config, mvdiff
 @pytest.mark.parametrize("value", one_of([True, False], True))
 def test_a_typed_value_overrules_a_unet_config_in_silence(value, unet_config, mvdiff):
     found = start(mvdiff(unet_config | {"model.cd_attention_mid": json.dumps(value)}))
-    assert found.state.model.joins_domains == value
+    assert found.model.joins_domains == value
     assert warnings_in(found.output, "unet.json") == []
 
 
@@ -375,6 +362,6 @@ def test_a_later_stage_recomputes_at_least_the_default(first, second, stage_1, c
 def test_a_later_stage_keeps_its_own_value_when_it_resumes(stage_1, command):
     options = stage_1(30)
     script(*command("pi3", options | {KEPT: 30, "max_steps": 1}))
-    found = start(command("pi3", options))
+    found = start(command("pi3", options | {KEPT: 30}))
     assert "resumed at step 1" in found.output
     assert config.find(found.cfg, KEPT) == 30

@@ -163,8 +163,9 @@ def test_a_validation_gets_its_own_options(system, remedy, monkeypatch):
 def test_a_users_own_option_and_a_run_that_only_validates():
     cfg = parse("lbm batch_size=1")
     cfg["parallel"] = "ddp"
-    assert out_of_memory.for_run(cfg) == line_of(CHECKPOINTING, smaller("data.frames"))
+    assert out_of_memory.for_run(cfg, "training") == line_of(CHECKPOINTING, smaller("data.frames"))
     cfg["validation"] = True
     assert (
-        out_of_memory.for_run(cfg) == "Out of memory in validation: try a smaller val.memory_size"
+        out_of_memory.for_run(cfg, "training")
+        == "Out of memory in validation: try a smaller val.memory_size"
     )

@@ -1,15 +1,13 @@
 """Nothing optional fails a training, but it fails if it has learned or scored nothing."""
 
-import json
-
 import cv2
 import numpy as np
 import pytest
 import runs
 from systems import NAMES, SYSTEMS, tiny_data
 
-from common import data, dist
 from common.scoring.results import Result
+from common.validation import Validation
 from common.weights import read_weights
 
 # In make test with one trainer, which shares this code with the others
@@ -32,29 +30,24 @@ def test_plots_that_fail_are_one_warning(name, tmp_path, tmp_path_factory, monke
     monkeypatch.setattr("common.log.Logger.image", fail)
     output = runs.script(*validated(name, tmp_path, tmp_path_factory, vis_every=1))
     assert output.count("WARNING: skipped a plot") == 1 and "KeyError: 'broken'" in output
-    assert "Best checkpoint: step 1" in output and read_weights(tmp_path)[1]["step"] == 1
+    assert "Best weights: step 1" in output and read_weights(tmp_path)[1]["step"] == 1
 
 
 @pytest.mark.slow
 def test_moge_trains_without_its_plot_of_the_ground_truth(tmp_path, tmp_path_factory, monkeypatch):
     monkeypatch.setattr("moge.draw.write_image", fail)
     output = runs.script(*validated("moge", tmp_path, tmp_path_factory, vis_every=1))
-    assert output.count("WARNING: skipped a plot") == 1 and "Best checkpoint: step 1" in output
-
-
-def test_unreadable_data_ends_only_the_optional_block():
-    said = []
-    with dist.optional(said.append):
-        raise data.Unreadable("sample 3: 10 attempts failed")
-    assert len(said) == 1 and "10 attempts failed" in said[0]
+    assert output.count("WARNING: skipped a plot") == 1 and "Best weights: step 1" in output
 
 
 @pytest.mark.expensive
 @pytest.mark.parametrize("name", TRAINERS)
 def test_a_table_without_scores_is_an_error(name, tmp_path, tmp_path_factory, monkeypatch):
-    monkeypatch.setattr(
-        "common.validation.Validation._score", lambda *_: {"own": Result({}, {"sample": {}})}
-    )
+    def without_scores(validation, check=Validation.__post_init__):
+        validation.score = lambda *_: Result({}, {"sample": {}})
+        check(validation)
+
+    monkeypatch.setattr(Validation, "__post_init__", without_scores)
     output = runs.script(*validated(name, tmp_path, tmp_path_factory), code=2)
     assert "error: validation produced no metric" in output
     assert (tmp_path / "checkpoint/00000001.pt").exists()
@@ -63,7 +56,7 @@ def test_a_table_without_scores_is_an_error(name, tmp_path, tmp_path_factory, mo
 @pytest.mark.expensive
 @pytest.mark.parametrize("name", TRAINERS)
 def test_a_loss_of_zero_is_an_error(name, tmp_path, tmp_path_factory, monkeypatch):
-    monkeypatch.setattr("common.log.Logger.means", lambda _: {"loss/loss": 0.0})
+    monkeypatch.setattr("common.log._means", lambda _: {"loss/loss": 0.0})
     output = runs.script(*validated(name, tmp_path, tmp_path_factory), code=2)
     assert "error: the loss was 0 in every step" in output
 
@@ -71,8 +64,8 @@ def test_a_loss_of_zero_is_an_error(name, tmp_path, tmp_path_factory, monkeypatc
 @pytest.mark.expensive
 def test_a_loss_that_the_log_does_not_show_may_train(tmp_path, tmp_path_factory, monkeypatch):
     logged = {"loss/loss": 0.0, "train/grad_norm": 0.5}
-    monkeypatch.setattr("common.log.Logger.means", lambda _: dict(logged))
-    assert "Best checkpoint: step 1" in runs.script(*validated("lbm", tmp_path, tmp_path_factory))
+    monkeypatch.setattr("common.log._means", lambda _: dict(logged))
+    assert "Best weights: step 1" in runs.script(*validated("lbm", tmp_path, tmp_path_factory))
 
 
 def stereo_from_small(tmp_path, disparities, *words: str, code: int = 0) -> str:
@@ -108,33 +101,3 @@ def test_stereo_stops_at_once_if_no_held_out_label_is_in_range(tmp_path):
     output = stereo_from_small(tmp_path, {"train": [8], "val": [70]}, code=2)
     assert "100 % in 1 validation pair." in output
     assert "error: validation produced no metric" in output and "step 1/" not in output
-
-
-RANKS = """
-import sys, torch
-from common import dist
-
-def main():
-    dist.start()
-    said = []
-    for failing in (0, 1, None):
-        for collective in (dist.gather, lambda _: dist.all_sum({"a": 1}), lambda _: None):
-            with dist.optional(said.append):
-                if dist.rank() == failing:
-                    raise KeyError(f"rank {failing}")
-                collective("value")
-    assert [line[-7:-1] for line in said] == 3 * ["rank 0"] + 3 * ["rank 1"], said
-    tensors = {"a": torch.arange(6.0).view(2, 3).T.bfloat16(), "b": torch.tensor(True)}
-    received = dist.from_first(tensors if dist.is_main() else {})
-    assert all(torch.equal(received[name], tensors[name]) for name in tensors)
-    assert dist.gather(dist.rank()) == [0, 1]
-
-dist.run(main)
-"""
-
-
-@pytest.mark.expensive
-def test_all_ranks_leave_an_optional_block_together(tmp_path):
-    script = tmp_path / "ranks.py"
-    script.write_text(f"import sys; sys.path.insert(0, {json.dumps(str(runs.ROOT))})\n{RANKS}")
-    runs.run(script, ranks=2)

@@ -15,7 +15,7 @@ from systems import SYSTEMS
 from torch import nn
 
 from common import config
-from common.optim import load_optimizer
+from common.optim import load_state_dicts
 from common.weights import read_weights
 from moge import train as moge_train
 from stereo import loss as stereo_loss
@@ -80,19 +80,11 @@ def test_a_new_stereo_run_gets_the_initial_term_and_keeps_it(train_stereo, tmp_p
 
 
 @repetition
-def test_an_older_stereo_run_and_a_fine_tuning_keep_their_loss(train_stereo, tmp_path):
-    with mock.patch("stereo.training.initial_term.add_if_missing"):  # as up to 0.14
-        train_stereo("old")
-    start = initial_head(tmp_path / "old", 1)
-    cases = [("tuned", 1, {"init": tmp_path / "old"}), ("old", 2, {})]
-    for name, step, options in cases:
-        (line,) = lines_with(train_stereo(name, max_steps=step, **options), "loss.stereo.initial")
-        assert "WARNING" in line and not has_term(tmp_path / name, step)
-        assert initial_head(tmp_path / name, step).equal(start)
-
-    remedy = line[line.index("--loss") :].split()
-    train_stereo("mended", init=tmp_path / "old", **{remedy[0][2:]: remedy[1]})
-    assert not initial_head(tmp_path / "mended", 1).equal(start)
+def test_a_fine_tuning_gets_the_initial_term_too(train_stereo, tmp_path):
+    train_stereo("first")
+    train_stereo("tuned", init=tmp_path / "first")
+    assert has_term(tmp_path / "tuned", 1)
+    assert not initial_head(tmp_path / "tuned", 1).equal(initial_head(tmp_path / "first", 1))
 
 
 @pytest.mark.parametrize(
@@ -122,7 +114,7 @@ def test_the_term_is_added_only_where_it_is_missing(row, is_added):
     cfg = stereo_train.parse(
         ["--loss", json.dumps({"stereo": row, "invalid": {}}), "--workspace", "unused"]
     )
-    add_if_missing(cfg, mock.Mock(saved=None))
+    add_if_missing(cfg, print)
     added = {"initial": {"function": "initial_disparity_loss", "weight": 1.0}} if is_added else {}
     assert cfg.loss == {"stereo": row | added, "invalid": {}}
 
@@ -131,10 +123,7 @@ def test_the_term_is_added_only_where_it_is_missing(row, is_added):
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("start", ["latest", "none"])
-def test_mvdiffs_second_stage_starts_from_the_last_step_and_an_older_one_resumes(
-    start, tiny, tmp_path
-):
+def test_mvdiffs_second_stage_starts_from_the_last_step(tiny, tmp_path):
     configs = ROOT / "mvdiff" / "configs"
     first = config.read(configs / "image.yaml").workspace
     small = {"ema": False, "vis_every": 0}
@@ -151,23 +140,11 @@ def test_mvdiffs_second_stage_starts_from_the_last_step_and_an_older_one_resumes
     shutil.copy(tmp_path / first / "checkpoint" / "00000001.pt", tmp_path / first / "best.pt")
     assert not best["conv_out.weight"].equal(last["conv_out.weight"])
 
-    second = {"from_scratch": False, "trainable_modules": "[joint_mid]", "checkpoint": start}
-    start_of = lambda name, step: checkpoint(tmp_path / name, step)["model"]["conv_out.weight"]
-    init = config.read(configs / "joint.yaml").init
-    stage("new", init, **second)
-    assert start_of("new", 1).equal(last["conv_out.weight"])
-
-    stage("old", first, **second)  # joint.yaml up to 0.14
-    assert lines_with(stage("old", init, max_steps=2, **second), "init stays")
-    assert start_of("old", 2).equal(best["conv_out.weight"])
-    assert config.read(tmp_path / "old" / "config.yaml").init == first
-    assert not (tmp_path / "old" / "earlier_1").exists()
-
-    over = second | {"checkpoint": "none", "lr": 0.002}  # a new run in its place, then resumed
-    for step in (1, 2):
-        assert not lines_with(stage("old", init, max_steps=step, **over), "init stays")
-        assert start_of("old", step).equal(last["conv_out.weight"])
-    assert [path.name for path in (tmp_path / "old").glob("earlier_*")] == ["earlier_1"]
+    second = {"from_scratch": False, "trainable_modules": "[joint_mid]"}
+    stage("new", config.read(configs / "joint.yaml").init, **second)
+    assert checkpoint(tmp_path / "new", 1)["model"]["conv_out.weight"].equal(
+        last["conv_out.weight"]
+    )
 
 
 # ------------------------------------------------------------------------------ official keys
@@ -175,7 +152,7 @@ def test_mvdiffs_second_stage_starts_from_the_last_step_and_an_older_one_resumes
 
 @pytest.fixture
 def parse(tmp_path, capsys):
-    """(the options, the warnings) of a config file with one dotted key."""
+    """(the options, the lines that name ignored ones) of a config file with one dotted key."""
 
     def parse(system: str, key: str, value, *words: str):
         for name in reversed(key.split(".")):
@@ -183,37 +160,28 @@ def parse(tmp_path, capsys):
         (tmp_path / "official.yaml").write_text(json.dumps(value))
         words = ("--config", f"{tmp_path}/official.yaml", f"workspace={tmp_path}/run", *words)
         cfg = import_module(f"{system}.train").parse(list(words))
-        return cfg, lines_with(capsys.readouterr().out, "WARNING")
+        return cfg, lines_with(capsys.readouterr().out, "ignored")
 
     return parse
 
 
 @pytest.mark.parametrize(
-    "system, key, usual, other, named",
+    "system, key, usual, other",
     [
-        ("lbm", "stride", 4, 8, "4"),
-        ("lbm", "val_vis_delta", 0.8, 0.3, "model.visibility_threshold"),
-        ("stereo", "model.n_downsample", 2, 3, "quarter"),
-        ("stereo", "model.feature_type", "dinov2", "resnet", "model.vit_size"),
-        ("pi3", "model.pos_type", "rope100", "rope50", "model.rope_base"),
-        ("pi3", "model.decoder_size", "large", "small", "model.dec_dim"),
-        ("mvdiff", "train_dataset.img_wh", [256, 256], [512, 256], "data.resolution"),
-        ("mvdiff", "use_8bit_adam", False, True, "lora"),
-        ("mvdiff", "revision", None, "fp16", "--init"),
+        ("lbm", "stride", 4, 8),
+        ("lbm", "val_vis_delta", 0.8, 0.3),
+        ("stereo", "model.n_downsample", 2, 3),
+        ("stereo", "model.feature_type", "dinov2", "resnet"),
+        ("pi3", "model.pos_type", "rope100", "rope50"),
+        ("pi3", "model.decoder_size", "large", "small"),
+        ("mvdiff", "use_8bit_adam", False, True),
+        ("mvdiff", "revision", None, "fp16"),
     ],
 )
-def test_an_official_key_is_ignored_only_at_its_usual_value(
-    parse, system, key, usual, other, named
-):
-    expected, warnings = parse(system, key, usual)
-    assert warnings == []
-    cfg, (warning,) = parse(system, key, other)
-    assert key in warning and named in warning and cfg == expected
-
-
-def test_the_usual_value_follows_our_option(parse):
-    assert parse("pi3", "model.pos_type", "rope50", "model.rope_base=50")[1] == []
-    assert len(parse("pi3", "model.pos_type", "rope100", "model.rope_base=50")[1]) == 1
+def test_an_official_key_that_is_ignored_is_named(parse, system, key, usual, other):
+    expected, _ = parse(system, key, usual)
+    cfg, (line,) = parse(system, key, other)
+    assert key in line and cfg == expected
 
 
 @pytest.mark.parametrize(
@@ -256,14 +224,6 @@ def test_pi3_needs_a_size_if_it_samples_none(parse):
 def test_img_wh_yields_to_our_own_key(parse):
     cfg, (warning,) = parse("mvdiff", "train_dataset.img_wh", [512, 512], "data.resolution=128")
     assert cfg.data.resolution == 128 and "img_wh" in warning
-
-
-@pytest.mark.parametrize("first_format, resolution", [(8, 256), (9, 512)])
-def test_a_run_that_ignored_img_wh_keeps_its_resolution(parse, first_format, resolution):
-    with mock.patch("mvdiff.command_line.presets") as presets:
-        presets.resumed_run.return_value.first_format = first_format
-        cfg, warnings = parse("mvdiff", "train_dataset.img_wh", [512, 512])
-    assert cfg.data.resolution == resolution and len(warnings) == (resolution != 512)
 
 
 # ------------------------------------------------------------------------------ weights files
@@ -317,7 +277,7 @@ def test_resumed_moments_are_copies():
     optimizer = torch.optim.AdamW(layer.parameters())
     moments = {"step": torch.tensor(3.0), "exp_avg": torch.ones(2), "exp_avg_sq": torch.ones(2)}
     saved = {"state": {0: moments}, "param_groups": [{"param_names": ["bias"]}]}
-    load_optimizer(layer, optimizer, saved)
+    load_state_dicts(layer, [optimizer], [saved])
     expected = {key: value.clone() for key, value in moments.items()}
     for value in moments.values():
         value.zero_()

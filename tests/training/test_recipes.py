@@ -14,7 +14,7 @@ from runs import ROOT, readme_commands
 
 from bench.plan import steps_of
 from bench.recipes import RECIPES, read_config, recipe_words
-from common import dist, schedule
+from common import dist
 
 # {recipe: (GPUs, total batch size, steps, computes in 16 bits, weight decay)}
 PUBLISHED = {
@@ -54,17 +54,16 @@ RATES = {
 
 
 def rates_at(system: str, cfg, step: int, steps: int) -> list[float]:
-    """The learning rate of each group, by the functions that the trainer calls."""
+    """The learning rate of each group, by the trainer's own schedule."""
+    lr_factor = import_module(f"{system}.train").lr_factor
     if system in ("lbm", "pi3"):
-        return [import_module(f"{system}.train").rate_at(step, steps, cfg.lr)]
+        return [cfg.lr * lr_factor(step, steps)]
     if system == "mvdiff":
-        lr_factor = import_module("mvdiff.train").rate_at
-        lr = cfg.lr * lr_factor(cfg.lr_scheduler, step, cfg.warmup_steps, steps, cfg.lr)
+        lr = cfg.lr * lr_factor(step, steps, cfg)
         return [lr, lr * cfg.camera_lr]
-    bases = [group.lr for group in cfg.optimizer.params]
     return [
-        lr * schedule.lr_factor(cfg.lr_scheduler, step, steps, lr, group)
-        for group, lr in enumerate(bases)
+        group.lr * lr_factor(step, steps, {"initial_lr": group.lr, "entry": entry}, cfg)
+        for entry, group in enumerate(cfg.optimizer.params)
     ]
 
 

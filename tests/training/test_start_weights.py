@@ -1,31 +1,26 @@
-"""What a new run starts from and says about it, what a run that has begun keeps, and by which score
-the best weights are chosen where only a head trains.
+"""What a new run starts from and says about it, and by which score the best
+weights are chosen where only a head trains.
 """
 
-import json
 from types import SimpleNamespace
 
 import pytest
 import torch
 from repetitions import LARGEST, one_of, repetition
-from runs import ROOT, checkpoint, log_of, metrics, parts_table
+from runs import checkpoint, log_of, metrics, parts_table
 from short_runs import TWO_STEPS, Tiny
 from systems import NAMES, SYSTEMS
 from torchvision.models import resnet18
 
-import moge.eval
-import moge.train
-import pi3.training.old_runs
-import pi3.train
 import stereo.train
-from common import config, optim
-from common.resume.saved import Saved
-from common.scoring.results import Measure
+from common import optim
 from common.weights import read_weights
 from common.zoo import hub
 from common.zoo.origins import origins_of
+from moge.eval import MEASURES
+from moge.training.sets import measures_of
 from stereo.model import FoundationStereo
-from stereo.weights import BRANCHES, build_model
+from stereo.weights import BRANCHES
 
 WIDE = {"model.backbone_dim": 256, "lr": 0}  # lbm with the shape of ResNet-18
 EDGENEXT = {"model.cnn_dims": "[48,96,160,304]", "model.cnn_depths": "[3,3,9,3]", "ema": False}
@@ -39,17 +34,6 @@ def tiny(tmp_path, tmp_path_factory):
 def starts(workspace) -> dict[str, str]:
     rows = parts_table(log_of(workspace))
     return {part: it.removeprefix("loaded from ") for part, *_, it in rows}
-
-
-def forget(workspace, key: str) -> None:
-    """Make a run one of a version without this option, whose checkpoints had no record."""
-    for path in workspace.glob("checkpoint/*_optimizer.pt"):
-        training = torch.load(path, weights_only=True)
-        training["started_from"] = training.pop("record")["checkpoint"]
-        torch.save(training, path)
-    stored = config.read(workspace / "config.yaml")
-    del stored[key]
-    config.save(stored, workspace / "config.yaml")
 
 
 RANDOM = {
@@ -119,7 +103,7 @@ def test_lbm_starts_from_imagenet_and_resumes_without_it(tiny, tmp_path, monkeyp
         pytest.param("stereo", EDGENEXT, "cnn_checkpoint", "allow_random_cnn", marks=repetition),
     ],
 )
-def test_without_internet_and_runs_that_began_at_random(
+def test_without_internet_a_random_start_needs_its_switch(
     name, options, file, switch, tiny, tmp_path, monkeypatch
 ):
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path / "empty"))
@@ -127,10 +111,6 @@ def test_without_internet_and_runs_that_began_at_random(
     assert line.startswith("error: ") and f"--{file}" in line and f"--{switch}" in line
     tiny.train(name, options, {switch: "true"})
     assert set(starts(tiny.workspace).values()) == {"new"}
-    forget(tiny.workspace, switch)
-    for step, launch in ((2, tiny.train), (3, tiny.start)):
-        assert "this run started with a random" in launch(name, options, {"max_steps": step})
-        assert config.read(tmp_path / "run" / "config.yaml")[switch] is True
 
 
 @pytest.mark.expensive
@@ -141,49 +121,11 @@ def test_stereo_fetches_the_edgenext_beside_a_file_for_the_vit(tmp_path, monkeyp
     torch.save(source.dino.depth_anything.state_dict(), tmp_path / "vit.pt")
     monkeypatch.setattr(hub, "download", {BRANCHES["cnn"].source: tmp_path / "cnn.pt"}.get)
     cfg = stereo.train.parse([f"vit_checkpoint={tmp_path / 'vit.pt'}", "model.vit_size=vits"])
-    model = build_model(cfg, SimpleNamespace(text=print))
+    model = stereo.train.build_model(cfg, {}, SimpleNamespace(text=print))
     assert torch.equal(model.feature.stem[0].weight, source.stem[0].weight)
     parts = "feature.dino.weight", "feature.stem.weight", "cnet.weight"
     expected = [str(tmp_path / "vit.pt"), BRANCHES["cnn"].source, "new"]
     assert [origins_of(model).of(name) for name in parts] == expected
-
-
-@pytest.mark.expensive
-def test_a_moge_run_keeps_the_zoom_that_it_began_with(tiny, tmp_path):
-    entries = moge.train.parse(["--config", "moge/configs/v1.json"]).data.datasets
-    assert [entry.fov_range_relative for entry in entries] == [[0.5, 1.0]] * 3
-    today = entries[1] | {"label_type": "synthetic"}
-    before = {key: value for key, value in today.items() if key != "fov_range_relative"}
-
-    def zoom_after(step, entry, **options):
-        (tmp_path / "data.json").write_text(json.dumps({"data": {"datasets": [entry]}}))
-        output = tiny.train("moge", {"config": tmp_path / "data.json", "max_steps": step}, options)
-        stored = config.read(tmp_path / "run" / "config.yaml").data.datasets[0]
-        return stored.get("fov_range_relative"), "as when this run started" in output
-
-    assert zoom_after(1, before) == (None, False)
-    assert zoom_after(2, today) == zoom_after(3, today) == (None, True)
-    typed = {"data.datasets.0.fov_range_relative": "[0.5,1.0]"}
-    assert zoom_after(4, today, **typed) == ([0.5, 1.0], False)
-
-
-def test_own_yaml_of_pi3_keeps_a_file_of_the_published_weights(tmp_path, monkeypatch):
-    def init(saved, *words):
-        cfg = pi3.train.parse(["--config", str(ROOT / "pi3/configs/own.yaml"), *words])
-        pi3.training.old_runs.keep_init(cfg, saved, SimpleNamespace(text=print))
-        return cfg.init
-
-    monkeypatch.chdir(tmp_path)
-    file = "ckpts/Pi3/model.safetensors"
-    saved = lambda: Saved(folder=tmp_path / "checkpoint", step=1)
-    assert init(None) == "official"
-    config.save({"init": file}, tmp_path / "config.yaml")
-    assert init(saved()) == file
-    (tmp_path / file).parent.mkdir(parents=True)
-    (tmp_path / file).touch()
-    assert init(None) == "official" == init(saved(), "init=official")
-    config.save({"init": "official"}, tmp_path / "config.yaml")
-    assert init(saved()) == "official"
 
 
 # ------------------------------------------------------------------------------ the best weights
@@ -228,8 +170,6 @@ def test_moge_is_chosen_by_the_score_of_the_head_that_trains(trained, first):
     model = torch.nn.ModuleDict({part: torch.nn.Linear(1, 1) for part in parts})
     groups = [{"params": {"include": [f"{trained}.*"]}, "lr": 1e-3}, {"lr": 0}]
     optimizer = optim.build_optimizer(model, {"type": "AdamW", "params": groups})
-    names = ("depth_scale_invariant.rel", "depth_metric.rel", "normal.mae")
-    measures = [Measure(name, name) for name in names]
-    found = moge.eval.changing_first(measures, SimpleNamespace(model=model, optimizer=optimizer))
+    found = measures_of(model, [optimizer])
     assert [measure.name for measure in found[:1]] == ([first] if first else [])
-    assert len(found) == (3 if first else 0)
+    assert {it.name for it in found} == ({it.name for it in MEASURES} if first else set())

@@ -1,8 +1,6 @@
-"""The log says which run is best, why the loss jumped, and why a run is slow."""
+"""Each trainer's log says which run is best, why the loss jumped, and which rank is slow."""
 
 import json
-import math
-import re
 import shutil
 from pathlib import Path
 
@@ -10,46 +8,38 @@ import numpy as np
 import pytest
 import runs
 import torch
-from boards import logged
+from boards import events_in, logged
+from five_loops import watched
 from repetitions import one_of
 from short_runs import NARROW
 from systems import NAMES, SYSTEMS, tiny_data
-from ten_loops import watched
-from test_common_log import begin, Counts, lines, started, state
-from test_common_validation import Run
-from test_finished import hparams
+from tensorboard.plugins.hparams.metadata import (
+    SESSION_START_INFO_TAG,
+    parse_session_start_info_plugin_data,
+)
 
+import moge.command_line
 import moge.loss
 import mvdiff.loss
-from common import config, log
-from common.resume import backups
-from common.state import NoValidation
+from common.log import Logger
 from stereo.readers import list_pairs, read_truth
 
 QUICK = {"workers": 0, "max_steps": 2}
 
 
+def lines(workspace: Path) -> list[dict]:
+    return [json.loads(line) for line in (workspace / "metrics.jsonl").read_text().splitlines()]
+
+
+def hparams(workspace: Path) -> list[dict]:
+    """The options of each session that TensorBoard's HPARAMS tab finds."""
+    values = [value for event in events_in(workspace / "tb") for value in event.summary.value]
+    starts = [it.metadata.plugin_data.content for it in values if it.tag == SESSION_START_INFO_TAG]
+    sessions = [parse_session_start_info_plugin_data(it).hparams for it in starts]
+    return [{key: it.number_value for key, it in session.items()} for session in sessions]
+
+
 # ------------------------------------------------------------------------------ which run is best
-
-
-def test_best_follows_the_kept_weights_until_validation_is_turned_off(tmp_path):
-    run = Run(tmp_path, init=None)
-    run.validation.start(0, 30)
-    for step, weight in ((10, 4.0), (20, 9.0), (30, 6.0)):
-        run.at(step, weight)
-    run.end()
-    assert logged(tmp_path, "best/error") == [(10, 6), (20, 1), (30, 1)]
-    NoValidation(None, started(tmp_path, 30, 40)).start(30, 40)
-    assert math.isnan(logged(tmp_path, "best/error")[-1][1])
-
-
-def test_best_ends_with_the_score_of_a_blend(tmp_path):
-    run = Run(tmp_path, reference=lambda weight: 1 + (weight / 20) ** 2)
-    run.validation.start(0, 10)
-    run.at(10, 10.0)
-    share = run.end()["best"]
-    assert 0 < share < 1
-    assert logged(tmp_path, "best/error")[-1] == (10, pytest.approx(10 - 10 * share))
 
 
 @pytest.mark.expensive
@@ -66,24 +56,13 @@ def test_a_run_that_went_back_shows_its_new_options_and_no_later_steps(tmp_path,
             assert [step for step, _ in logged(folder, tag)] == steps
 
 
-def test_going_back_takes_an_event_file_that_is_cut_short(tmp_path):
-    logger = started(tmp_path)
-    for step in (1, 2, 3):
-        logger.scalars(step, {"loss": step})
-    logger.finish()
-    file = max((tmp_path / "tb").iterdir())
-    file.write_bytes(file.read_bytes()[:-7])
-    backups.move_logs(tmp_path / "earlier_1", 1)
-    assert logged(tmp_path, "loss") == [(1, 1)]
-
-
 def test_a_loss_term_that_one_run_lacks_makes_an_option_differ(tmp_path):
-    defaults = tmp_path / "default.yaml"
-    defaults.write_text("{batch_size: 1, accumulation: 1, loss: {a: 1}}")
-    for count, words in ((1, []), (2, ["loss.b=1"])):
-        cfg = config.parse(words, "", defaults, ("loss",))
-        begin(log.Logger(tmp_path / str(count)), cfg, 1, 0, 1)
-        assert hparams(tmp_path / str(count))[0]["loss (keys)"] == count
+    counts = []
+    for number, words in enumerate([[], ["loss.sfm.more.function=edge_loss"]]):
+        with Logger(tmp_path / str(number)) as log:
+            log.open(moge.command_line.parse(words), 0, 1, 1)
+        counts.append(hparams(log.folder)[0]["loss (keys)"])
+    assert counts[0] < counts[1]
 
 
 # ------------------------------------------------------------------------------ why the loss jumped
@@ -91,13 +70,12 @@ def test_a_loss_term_that_one_run_lacks_makes_an_option_differ(tmp_path):
 SLOW_SECOND_RANK = """
 import sys
 sys.path.insert(0, ".")
-from common import data, dist
 from stereo import train
-load = data.Batches.__next__
-def slowly(batches):
-    batches.log.waited += 1000 * dist.rank()
-    return load(batches)
-data.Batches.__next__ = slowly
+def slowly(read, keys, cfg, log, load=data.batches):
+    for batches in load(read, keys, cfg, log):
+        log.waited += 1000 * dist.rank()
+        yield batches
+data.batches = slowly
 dist.run(train.main)
 """
 
@@ -134,7 +112,6 @@ def test_every_trainer_logs_the_same_answers(name, tmp_path_factory):
     """Three steps of two micro-batches. All are drawn; the last two are saved and validated."""
     root = tiny_data(tmp_path_factory, name)
     workspace = watched(tmp_path_factory, f"{name}.train", "validated").workspace
-    output = runs.log_of(workspace)
     rows = runs.metrics(workspace)
     first = min(rows[3])
     assert first.startswith("best/") and rows[2][first] == rows[2][first.replace("best", "val")]
@@ -144,7 +121,6 @@ def test_every_trainer_logs_the_same_answers(name, tmp_path_factory):
         assert path.exists() and root in path.parents
     assert rows[2]["time/validation"] == rows[2]["time/saving"] == 0 < rows[2]["time/drawing"]
     assert rows[3]["time/validation"] > 0 and rows[3]["time/saving"] > 0
-    assert len(re.findall("vis/ grows .* num_vis_images", output)) == (name == "moge")
 
 
 @pytest.mark.expensive
@@ -164,29 +140,6 @@ def test_a_mixture_has_a_loss_for_each_set(name, tmp_path, tmp_path_factory):
     assert min(losses) < row["loss/loss"] < max(losses)
 
 
-@pytest.mark.parametrize("room", [1, 100])
-def test_the_worst_batch_and_the_sets_survive_a_resume(room, tmp_path, monkeypatch):
-    monkeypatch.setattr(log, "_MAX_LOSSES", room)
-    mixed = {"path": ["a/0", "b/0"], "set": ["a", "b"]}
-    first = log.Logger(tmp_path)
-    first.add_batch(0, {"path": ["a/1", "a/2"], "set": ["a", "a"]}, torch.tensor(4.0))
-    first.add_batch(1, mixed, torch.tensor(5.0), torch.tensor([1.0, 9.0]))
-    second = started(tmp_path, 2)
-    second.load_state_dict(first.state_dict())
-    second.add_batch(2, mixed, torch.tensor(2.0))  # says nothing of either set
-    second.step(3, state(), Counts())
-    row = lines(tmp_path)[-1]
-    assert (row["loss_max"], row["loss_by_set/a"], row["loss_by_set/b"]) == (5, 3, 9)
-    samples = {"samples": ["a/0", "b/0"], "sample_losses": [1, 9]}
-    assert row["worst_batch"] == {"step": 2, "rank": 0, "loss": 5} | samples
-
-    for step, loss in enumerate([7.0, math.nan, math.nan], 3):
-        second.add_batch(step, {"path": [str(step)]}, torch.tensor(loss))
-    second.step(6, state(), Counts())
-    assert lines(tmp_path)[-1]["worst_batch"]["samples"] == ["4"]
-    assert math.isnan(logged(tmp_path, "loss_max")[-1][1])
-
-
 def test_moge_gives_each_image_the_loss_that_it_has_alone():
     term = lambda weight: {"function": "mask_l2_loss", "weight": weight}
     table = {"b": {"mask": term(1), "more": term(2)}, "a": {"mask": term(5)}}
@@ -203,22 +156,3 @@ def test_mvdiff_gives_each_object_its_weighted_loss():
     batch = {"target": target, "snr": torch.tensor([1.0, 10.0]).view(2, 1, 1)}
     each = mvdiff.loss.sample_losses({"prediction": 0 * target}, batch, snr_gamma=5)
     assert each.tolist() == [1, 2]
-
-
-# ------------------------------------------------------------------------------ why it is slow
-
-
-def test_throughput_counts_training_alone(tmp_path, monkeypatch, capsys):
-    clock = [0.0]
-    monkeypatch.setattr(log.time, "perf_counter", lambda: clock[0])
-    logger = started(tmp_path, samples=8)
-    for step in range(2):  # the first validation precedes the window
-        with logger.timed("validation"):
-            clock[0] += 30
-        logger.begin_step(step)
-        clock[0] += 2
-    logger.step(2, state(), Counts())
-    logger.finish()
-    row = lines(tmp_path)[-1]
-    assert (row["time/step"], row["time/samples_per_s"], row["time/validation"]) == (2, 4, 30)
-    assert "(training 0:04, validation 1:00)" in capsys.readouterr().out

@@ -1,55 +1,48 @@
-"""What holds for every train.py and plain.py: its step is the textbook one, its ranks share the
+"""What holds for every train.py: its step is the textbook one, its ranks share the
 work, its validation scores the weights that it keeps, and its labels fit its images.
 
-Every case is named after its loop: `-k lbm` checks both of that folder.
+Every case is named after its loop: `-k lbm` checks that folder's.
 """
 
 from functools import partial
-from importlib import import_module
-from itertools import pairwise, product
+from itertools import islice, pairwise, product
 
 import numpy as np
 import painted_scenes as scenes
 import pytest
 import runs
 import torch
+from five_loops import CLIP, EMA_DECAY, LOOPS, LR, SLOW, WEIGHT_DECAY, watched
 from painted_scenes import SAMPLES, SKY, UNKNOWN, WRONG, Origin, is_nearby, moved
 from repetitions import all_but, one_of, repetition
 from safetensors.numpy import load_file
 from scipy.ndimage import binary_erosion
-from ten_loops import CLIP, EMA_DECAY, LOOPS, LR, SLOW, WEIGHT_DECAY, watched
 from watched_training import LOSS_SCALE, digest
 
 import lbm.augment
 import lbm.dataset
-import lbm.plain
 import moge.augment
 import moge.dataset
-import moge.plain
 import mvdiff.dataset
-import mvdiff.plain
 import pi3.augment
 import pi3.dataset
-import pi3.plain
 import stereo.augment
 import stereo.dataset
-import stereo.plain
 from common import data, dist
 from mvdiff.augment import compose
 from mvdiff.nets import clip
 from mvdiff.nets.camera import camera_angles, camera_vectors
 
-TRAIN = [name for name, loop in LOOPS.items() if not loop.is_plain]
 WITH_EMA = [name for name, loop in LOOPS.items() if loop.ema]
-BY_EPOCHS = [name for name in TRAIN if name != "pi3.train"]  # the others draw with replacement
+BY_EPOCHS = [name for name in LOOPS if name != "pi3.train"]  # the others draw with replacement
 # `make test` leaves the slower runs to `make test-rest`
-SLOWER = ("stereo.train", "stereo.plain", "mvdiff.train")
+SLOWER = ("stereo.train", "mvdiff.train")
 STEPPED = all_but(LOOPS, *SLOWER)
 
 
 @pytest.fixture
 def run(name, tmp_path_factory):
-    """run(kind, rank=0): a watched run of the test's loop, see ten_loops.py."""
+    """run(kind, rank=0): a watched run of the test's loop, see five_loops.py."""
     return partial(watched, tmp_path_factory, name)
 
 
@@ -82,13 +75,12 @@ def assert_same_gradient(found: dict, expected: dict) -> None:
 
 
 def assert_averaged(run, decays: tuple) -> None:
-    """train.py averages the buffers too. plain.py keeps the newest."""
+    """The buffers are averaged too."""
     average = run.steps[0]["before"]
     for number, (step, decay) in enumerate(zip(run.steps, decays, strict=True), 1):
         expected = dict(step["after"])
         for key, value in step["after"].items():
-            is_buffer = ".running_" in key
-            if value.dtype.kind == "f" and not (is_buffer and run.loop.is_plain):
+            if value.dtype.kind == "f":
                 expected[key] = decay * average[key] + (1 - decay) * value
         average = run.kept(number)
         assert average.keys() == expected.keys()
@@ -152,8 +144,7 @@ class TestStep:
         found = step["updates"][0]["gradients"]
         error = {key: found[key] - gradient for key, gradient in expected.items()}
         assert norm(error) < 0.01 * norm(expected)  # rounding takes a few ReLUs over their kink
-        if name in TRAIN:  # plain.py draws its samples by the batch
-            assert step["batches"][0]["items"] == first["items"] + second["items"]
+        assert step["batches"][0]["items"] == first["items"] + second["items"]
 
     @pytest.mark.expensive
     @pytest.mark.parametrize("name", STEPPED)
@@ -171,26 +162,6 @@ class TestStep:
             for key, decay in update["decays"].items():
                 decays = loop.decays_vectors or step["before"][key].ndim > 1
                 assert decay == (WEIGHT_DECAY if decays else 0), key
-
-    @pytest.mark.parametrize(
-        ("name", "factors"),
-        [
-            ("lbm.plain", {0: [0.001], 998: [0.999], 1000: [1], 50_500: [0.5]}),
-            ("stereo.plain", {0: [0.001], 999: [1], 159_999: [1], 160_000: [0.1]}),
-            ("moge.plain", {1000: [1, 0], 1500: [1, 0.05], 26_999: [1, 0.1], 27_000: [0.5, 0.05]}),
-            ("pi3.plain", {0: [1, 1], 32_000: [0.5, 0.5]}),
-            ("mvdiff.plain", {0: [0.01, 0.1], 99: [1, 10], 29_999: [1, 10]}),
-        ],
-        ids=lambda value: value if isinstance(value, str) else "",
-    )
-    def test_the_published_schedule_turns_at_its_steps(self, name, factors):
-        """factors: {step: the factor on the rate of each group}."""
-        plain = import_module(name)
-        optimizer = plain.build_optimizer(torch.nn.Linear(1, 1), plain.PUBLISHED)
-        for step, expected in factors.items():
-            plain.set_lr(optimizer, step, plain.PUBLISHED)
-            found = [group["lr"] / plain.PUBLISHED["lr"] for group in optimizer.param_groups]
-            assert found == pytest.approx(expected), step
 
     @pytest.mark.expensive
     @pytest.mark.parametrize("name", STEPPED)
@@ -238,7 +209,7 @@ class TestTwoRanks:
         assert len({(*batch["items"], batch["images"]) for own in batches for batch in own}) == 8
         assert len({step["random"] for steps in ranks for step in steps}) == 4
 
-    @pytest.mark.parametrize("name", one_of(LOOPS, *TRAIN))
+    @pytest.mark.parametrize("name", LOOPS)
     def test_they_step_by_the_mean_of_all_micro_batches_to_equal_weights(self, run):
         """`make test` runs this for all five, whatever it costs."""
         for steps in zip(run("two_ranks", 0).steps, run("two_ranks", 1).steps, strict=True):
@@ -257,24 +228,24 @@ class TestTwoRanks:
         assert first["factor"] == alone["factor"]
         assert_same_gradient(first["gradients"], alone["gradients"])
 
-    @pytest.mark.parametrize("name", one_of(["mvdiff.train", "mvdiff.plain"]))
+    @pytest.mark.parametrize("name", one_of(["mvdiff.train"]))
     def test_every_micro_batch_has_time_steps_of_its_own(self, run):
         steps = run("two_ranks", 0).steps + run("two_ranks", 1).steps
         assert len({batch["inputs"][1] for step in steps for batch in step["batches"]}) == 8
 
-    @pytest.mark.parametrize("name", TRAIN)
+    @pytest.mark.parametrize("name", LOOPS)
     def test_larger_batches_do_not_overlap(self, name, monkeypatch):
         """The runs have one sample in each. Here are the plans for three."""
         system = LOOPS[name].system
         words = f"batch_size={3 * LOOPS[name].batch_size} accumulation=2"
         words += " data.image_num_range=[2,2]" if system == "pi3" else ""
         cfg = scenes.config(system, words)
-        plan = pi3.dataset.plan if system == "pi3" else data.plan
         monkeypatch.setattr(dist, "world_size", lambda: 2)
         keys = set()
         for rank in (0, 1):
             monkeypatch.setattr(dist, "rank", lambda rank=rank: rank)
-            keys.update(*plan(cfg, 0, 2))
+            plan = pi3.dataset.plan(cfg, 0, 2) if system == "pi3" else data.plan(cfg, 0)
+            keys.update(*islice(plan, 4))
         assert len(keys) == 2 * 2 * 2 * 3
 
     @pytest.mark.parametrize("name", one_of(WITH_EMA, "moge.train"))
@@ -284,7 +255,7 @@ class TestTwoRanks:
         second = EMA_DECAY if "ema_warmup" in LOOPS[name].options else second
         assert_averaged(run("two_ranks"), (first, second))
 
-    @pytest.mark.parametrize("name", one_of(TRAIN, "moge.train"))
+    @pytest.mark.parametrize("name", one_of(LOOPS, "moge.train"))
     def test_both_validate_the_weights_that_the_first_keeps(self, run):
         _, best = run("two_ranks").best()
         for rank in (0, 1):
@@ -301,13 +272,13 @@ DECIDING = {  # the score that chooses the best weights
     "pi3.train": ("val/point_error", min),
     "mvdiff.train": ("val/normal_deg", min),
 }
-VALIDATED = [(name, "validated") for name in TRAIN]
-VALIDATED += [(name, "validated_without_ema") for name in TRAIN if name in WITH_EMA]
+VALIDATED = [(name, "validated") for name in LOOPS]
+VALIDATED += [(name, "validated_without_ema") for name in LOOPS if name in WITH_EMA]
 
 
 @pytest.mark.parametrize(("name", "kind"), one_of(VALIDATED, ("lbm.train", "validated")))
 class TestValidation:
-    """After the second and the third step. plain.py does not validate."""
+    """After the second and the third step."""
 
     @pytest.mark.expensive
     def test_it_scores_the_weights_that_are_kept(self, kind, run):
@@ -360,8 +331,6 @@ EXACT = 0.2  # pixels: how exactly colours of 8 bits tell a place
 @pytest.fixture
 def scene(tmp_path_factory, monkeypatch):
     """scene(system): the folder of its painted scene."""
-    for module in (lbm.plain, stereo.plain, moge.plain, pi3.plain):
-        monkeypatch.setattr(module, "jitter_colors", unchanged)
     monkeypatch.setattr(stereo.augment, "change_colours", unchanged)
     monkeypatch.setattr(stereo.augment, "erase", unchanged)
     monkeypatch.setattr(moge.augment, "augment_colors", unchanged)
@@ -547,10 +516,6 @@ COLOUR_CHANGES = {
     "stereo.augment": lambda image, rng: stereo.augment.jitter(image, 0 * image, rng, "raft")[0],
     "moge.augment": moge_colours,
     "pi3.augment": pi3.augment.photometric,
-    "lbm.plain": lbm.plain.jitter_colors,
-    "stereo.plain": stereo.plain.jitter_colors,
-    "moge.plain": moge.plain.jitter_colors,
-    "pi3.plain": pi3.plain.jitter_colors,
 }
 
 
@@ -581,7 +546,7 @@ class TestLabels:
         monkeypatch.setattr(lbm.dataset, "photometric", occlude_noise)
         monkeypatch.setattr(lbm.augment, "colour_jitter", unchanged)
         monkeypatch.setattr(lbm.augment.cv2, "GaussianBlur", unchanged)
-        words = f"data.root={scene('lbm')}/occluded data.augment=true data.aug_scale=0.25"
+        words = f"data.root={scene('lbm')} data.augment=true data.aug_scale=0.25"
         words += f" data.frames=3 data.points=60 model.input_size=[64,64] {options}"
         dataset = lbm.dataset.open_data(scenes.config("lbm", words), check=False)
         origins = []
@@ -591,26 +556,6 @@ class TestLabels:
             origins.append(check_tracks(sample, 0.5 + EXACT, covered[-1]))
         assert_augmented(origins, mirrors=True)
         assert np.mean(covered) > 0.02
-
-    @pytest.mark.parametrize("whole_frame", one_of([False, True], False))
-    def test_lbm_plain(self, whole_frame, scene):
-        samples = lbm.plain.Samples(scene("lbm") / "occluded", (48, 48), 3, 40, augment=True)
-        drawn = scenes.plain_samples("lbm", samples, whole_frame=whole_frame)
-        assert_augmented([check_tracks(sample, EXACT) for sample in drawn], mirrors=True)
-
-    def test_lbm_plain_hides_the_points_that_it_covers(self, scene):
-        """As it does in a fine-tuning on clips without a hidden point."""
-        samples = lbm.plain.Samples(scene("lbm") / "open", (48, 48), 3, 40, augment=True)
-        plain = scenes.plain_samples("lbm", samples)
-        occluded = scenes.plain_samples("lbm", samples, balance_at=0.8)
-        hidden = 0
-        for before, after in zip(plain, occluded, strict=True):
-            covered = (before["video"] != after["video"]).any(-1)
-            x, y = after["tracks"].astype(int).clip(0, 47).transpose(2, 0, 1)
-            is_covered = covered[np.arange(3)[:, None], y, x]
-            assert np.array_equal(after["visible"], before["visible"] & ~is_covered)
-            hidden += is_covered.sum()
-        assert hidden > 0
 
     @pytest.mark.parametrize(
         ("folder", "sparse", "more", "misaligned"),
@@ -636,15 +581,9 @@ class TestLabels:
         root = scene("stereo") / "left"
         cfg = scenes.config("stereo", "data.image_sizes=[[64,64]] data.max_disparity=8")
         dataset = stereo.dataset.open_data(cfg, 1, [{"path": str(root)}])
-        samples = stereo.plain.Samples(root, (64, 64), max_disparity=8, augment=True)
-        for sample in (dataset.read(0), samples.load(0, np.random.default_rng(0))):
-            check_disparity(sample, is_dense=False)
-            assert sample["disparity"][sample["disparity_mask"]].max() < 8
-
-    def test_stereo_plain(self, scene):
-        samples = stereo.plain.Samples(scene("stereo") / "left", (64, 64), augment=True)
-        drawn = scenes.plain_samples("stereo", samples)
-        assert_augmented([check_disparity(sample) for sample in drawn], mirrors=False)
+        sample = dataset.read(0)
+        check_disparity(sample, is_dense=False)
+        assert sample["disparity"][sample["disparity_mask"]].max() < 8
 
     @pytest.mark.expensive
     @pytest.mark.parametrize(
@@ -665,15 +604,6 @@ class TestLabels:
             origins.append(check_moge(sample, reach, is_turned=True))
         assert_augmented(origins, mirrors=True)
 
-    @pytest.mark.parametrize(
-        ("folder", "is_turned"), one_of([("half", False), ("full", True)], ("half", False))
-    )
-    def test_moge_plain(self, folder, is_turned, scene):
-        samples = moge.plain.Samples(scene("moge") / folder, augment=True)
-        drawn = scenes.plain_samples("moge", samples, area=(2000, 6000), whole_frame=is_turned)
-        reach = EXACT + 0.5 * is_turned  # turning the camera takes the nearest pixel once more
-        assert_augmented([check_moge(sample, reach, is_turned) for sample in drawn], mirrors=True)
-
     @pytest.mark.expensive
     @pytest.mark.parametrize("whole_frame", one_of([False, True], False))
     def test_pi3_dataset(self, whole_frame, scene):
@@ -692,13 +622,6 @@ class TestLabels:
             assert np.allclose(truth["local_points"][0, -1], points, atol=1e-5)
             assert np.array_equal(truth["mask"][0], sample["depth"] > 0)
         assert_augmented(origins, mirrors=False)
-
-    @pytest.mark.parametrize("whole_frame", one_of([False, True], False))
-    def test_pi3_plain(self, whole_frame, scene):
-        samples = pi3.plain.Samples(scene("pi3"), (56, 56), augment=True)
-        recipe = {"batch_size": 2, "whole_frame": whole_frame}
-        drawn = scenes.plain_samples("pi3", samples, **recipe)
-        assert_augmented([check_pi3(sample) for sample in drawn], mirrors=False)
 
     @pytest.mark.parametrize(
         ("folder", "options", "domains"),
@@ -724,15 +647,6 @@ class TestLabels:
         views, windows, backgrounds, found = map(set, zip(*draws, strict=True))
         assert len(views) > 3 and len(backgrounds) > 3 and len(found) == domains
         assert (len(windows) > 3) == (folder == "wide")
-
-    @pytest.mark.parametrize("joint", one_of([False, True], True))
-    def test_mvdiff_plain(self, joint, scene):
-        samples = mvdiff.plain.Samples(scene("mvdiff") / "square", scenes.SIDE, augment=True)
-        drawn = scenes.plain_samples("mvdiff", samples, model={"cd_attention_mid": joint})
-        draws = [check_views(it["pictures"], it["condition"], it["camera"]) for it in drawn]
-        views, _, backgrounds, domains = map(set, zip(*draws, strict=True))
-        assert views == {"front"} and backgrounds == {-1, 0, 1}
-        assert domains == ({("normal", "color")} if joint else {("normal",), ("color",)})
 
     @pytest.mark.usefixtures("scene")
     @pytest.mark.parametrize("system", ["stereo", "moge", "pi3"])

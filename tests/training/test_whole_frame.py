@@ -1,26 +1,18 @@
 """Fine-tuning samples show all of a frame, in the shape that inference gives it."""
 
 from importlib import import_module
-from itertools import chain
+from itertools import chain, islice
 from pathlib import Path
 
 import invariances
 import numpy as np
 import pytest
-import torch
 from invariances import CHANGES
 from repetitions import one_of
 from runs import ROOT
 
-from common import config
-from common.files.cameras import normalised
-from lbm import plain as lbm_plain
 from lbm.dataset import KubricDataset
-from moge import plain as moge_plain
 from moge.dataset import MoGeDataset
-from moge.nets.geometry import depth_to_points
-from moge.readers import write_instance
-from pi3 import plain as pi3_plain
 from pi3.dataset import plan
 from pi3.nets.geometry import inference_size
 
@@ -76,8 +68,8 @@ def opened(system: str, folder: Path, items: list[tuple], options: str, config="
 
 
 def batches(system: str, cfg, dataset, steps: int) -> list[list[dict]]:
-    keys = plan(cfg, 0, steps) if system == "pi3" else dataset.plan(cfg, 0, steps)
-    return [[dataset.read(key) for key in batch] for batch in keys]
+    keys = plan(cfg, 0, steps) if system == "pi3" else dataset.plan(cfg, 0)
+    return [[dataset.read(key) for key in it] for it in islice(keys, steps * cfg.accumulation)]
 
 
 def samples_of(system: str, cfg, dataset, steps: int) -> list[dict]:
@@ -139,21 +131,6 @@ def test_a_given_size_is_used_and_still_reaches_the_ends(system, in_file, tmp_pa
     samples = samples_of(system, cfg, dataset, 40)
     assert set(map(size_of, samples)) == {(56, 42)} and not cfg.data.match_aspect
     assert cells_of(samples) >= set(range(41, 61))  # the two middle rows
-
-
-@pytest.mark.parametrize("system", ["moge", "pi3"])
-def test_a_size_that_was_edited_in_own_yaml_gets_a_warning(system, tmp_path, capsys, monkeypatch):
-    monkeypatch.setattr("pi3.dataset.missing_weights", lambda cfg: [])
-    for init in ("official", "base", "small"):
-        cfg, _ = opened(system, tmp_path, [WIDE], f"init={init}")
-    config.save(cfg, tmp_path / "saved.yaml")
-    opened(system, tmp_path, [WIDE], "", tmp_path / "saved.yaml")
-    assert "WARNING" not in capsys.readouterr().out
-
-    text = (ROOT / system / "configs/own.yaml").read_text()
-    (tmp_path / "own.yaml").write_text(text.replace("[112, 84]", "[140, 140]"))
-    opened(system, tmp_path, [WIDE], "init=small", tmp_path / "own.yaml")
-    assert "set data.match_aspect=false to use your value unchanged" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(("more", "size"), [("", (56, 42)), ("data.match_aspect=true", (88, 26))])
@@ -255,76 +232,3 @@ def test_lbm_queries_late_points_where_they_appear(appear, places, tmp_path, mon
     found = points_of(dataset, 40)
     for cell in (44, 46, 54, 56):  # in the middle, which every crop shows
         assert found[cell] == {appear[-1]}
-
-
-# ------------------------------------------------------------------------------ plain.py
-
-
-@SHAPES
-def test_plain_lbm_stretches_the_frame(shape, tmp_path):
-    (tmp_path / "a/frames").mkdir(parents=True)
-    (tmp_path / "a/a.npy").touch()
-    samples = lbm_plain.Samples(tmp_path, (48, 64), 1, 1)
-    samples.whole_frame = True
-    video = np.zeros((1, *shape[::-1], 3), np.uint8)
-    video, corners = samples.crop(video, np.array([[(0, 0), shape]]), np.random.default_rng(0))
-    assert video.shape == (1, 48, 64, 3) and corners.tolist() == [[[0, 0], [64, 48]]]
-
-
-def test_plain_moge_gives_a_batch_the_shape_of_its_first_image(tmp_path):
-    for name in ("portrait", "wide"):
-        view = invariances.view(CHANGES[name], 0.5)
-        (tmp_path / name).mkdir()
-        K = normalised(view.K, view.depth.shape)
-        write_instance(tmp_path / name, view.image, view.depth, K)
-    (tmp_path / ".index.txt").write_text("portrait\nwide\n")
-    samples = moge_plain.Samples(tmp_path)
-    recipe = moge_plain.TINY | {"whole_frame": True, "batch_size": 3}
-    focals = {}
-    for index in range(12):
-        batch = moge_plain.get_batch(samples, recipe, 0, index)
-        focals.setdefault(tuple(batch["depth"].shape[1:]), []).append(batch["intrinsics"].numpy())
-    for name, size in ("portrait", (129, 73)), ("wide", (53, 177)):
-        whole = np.divide(CHANGES[name].focal, CHANGES[name].size)
-        found = np.array(focals[size])[..., [0, 1], [0, 1]]
-        np.testing.assert_allclose(found[:, 0], len(found) * [whole], rtol=0.01)
-        assert not np.allclose(found, whole, rtol=0.01)  # the other image joins, cropped
-
-
-def test_plain_moge_turns_to_the_middle_of_an_image_off_centre(tmp_path):
-    """A plane stays as far from the camera, and the side far from the principal point shows."""
-    K = np.array([[1.0, 0, 0.3], [0, 4 / 3, 0.6], [0, 0, 1]], np.float32)
-    rays = depth_to_points(torch.ones(90, 120), torch.tensor(K)).numpy()
-    image = np.zeros((90, 120, 3), np.uint8)
-    image[:, -6:] = 255
-    (tmp_path / "a").mkdir()
-    write_instance(tmp_path / "a", image, 1 / (rays @ [0.5, 0.3, 1]), K)
-    (tmp_path / ".index.txt").write_text("a")
-    recipe = moge_plain.TINY | {"whole_frame": True, "batch_size": 1}
-    batch = moge_plain.get_batch(moge_plain.Samples(tmp_path), recipe, 0, 0)
-    known = batch["depth"][0].isfinite()
-    points = depth_to_points(batch["depth"][0], batch["intrinsics"][0])[known].numpy()
-    plane = np.linalg.lstsq(points, np.ones(len(points)), rcond=None)[0]
-    assert np.linalg.norm(plane) == pytest.approx(np.linalg.norm([0.5, 0.3, 1]), rel=0.002)
-    assert np.abs(points @ plane - 1).max() < 0.01 and known.float().mean() > 0.8
-    assert batch["intrinsics"][0, :2, 2].tolist() == [0.5, 0.5]
-    assert batch["image"][0][known].max() > 250
-
-
-@pytest.mark.expensive
-def test_plain_pi3_gives_a_batch_the_shape_of_its_first_sequence(tmp_path):
-    for name in ("portrait", "wide"):
-        invariances.write_sequence(tmp_path / name, CHANGES[name], 2)
-    samples = pi3_plain.Samples(tmp_path, (84, 112))
-    recipe = pi3_plain.TINY | {"whole_frame": True, "views": (2, 2), "batch_size": 6}
-    focals = {}
-    for index in range(12):
-        batch = pi3_plain.get_batch(samples, recipe, 0, index)
-        size = tuple(batch["depth"].shape[:1:-1])
-        focals.setdefault(size, []).append(batch["intrinsics"][:, 0].numpy())
-    for name in ("portrait", "wide"):
-        size = inference_size(CHANGES[name].size, 84 * 112)
-        whole = np.divide(CHANGES[name].focal, CHANGES[name].size) * size
-        found = np.array(focals[size])[..., [0, 1], [0, 1]]
-        np.testing.assert_allclose(found[:, 0], len(found) * [whole], rtol=1e-5)
-        assert not np.allclose(found, whole, rtol=0.01)  # the other sequence joins, cropped

@@ -1,12 +1,11 @@
-"""Run a train.py or plain.py under a loss scale, and record what each of its steps does.
+"""Run a train.py under a loss scale, and record what each of its steps does.
 
     python watched_training.py JOB
 
 JOB is JSON with the arguments of `main`. Each rank writes FOLDER/rank_N.pkl, a dict of:
 
 steps          one dict a step: see `Watcher.train_step`
-validations    by step, what a train.py has scored: see `Watcher.validate`
-saved          the weights in the checkpoints of a plain.py, which are not written
+validations    by step, what it has scored: see `Watcher.validate`
 
 Tensors are stored as arrays, thousands of which are much quicker to read.
 """
@@ -34,7 +33,7 @@ from common import data, dist
 from common.validation import Validation
 
 LOSS_SCALE = 1024.0
-IMAGES = ("video", "left_image", "image", "images", "pictures", "rgba", "background")  # of a batch
+IMAGES = ("video", "left_image", "image", "images", "rgba", "background")  # of a batch
 
 
 def digest(values: torch.Tensor | np.ndarray) -> int:
@@ -59,7 +58,6 @@ class Watcher(ExitStack):
         super().__init__()
         self.steps = []
         self.validations = {}
-        self.saved = []
         self.model = None
 
     def replace(self, owner, name: str, value) -> None:
@@ -151,85 +149,37 @@ class Watcher(ExitStack):
 
 
 def run_train(watcher: Watcher, train, twice: bool) -> None:
-    def next_batches(original, batches):
-        found = []
-        for batch in original(batches):
-            names = batch.get("sequence") or data.sample_names(batch)
-            batch = batch | {"item": torch.tensor([zlib.crc32(it.encode()) for it in names])}
-            if twice:
-                batch = first_sample_twice(batch) | {"item": batch["item"]}
-            found.append(batch)
-        return found
+    def with_items(batch: dict) -> dict:
+        names = batch.get("sequence") or batch.get("path") or batch["name"]
+        items = {"item": torch.tensor([zlib.crc32(it.encode()) for it in names])}
+        return (first_sample_twice(batch) if twice else batch) | items
+
+    def batches(original, *args):
+        return ([with_items(batch) for batch in step] for step in original(*args))
 
     def total_loss(original, out, batch, *args, **options):
         losses = original(out, batch, *args, **options)
         watcher.note_loss(losses["loss"], batch)
         return losses
 
-    watcher.wrap(data.Batches, "__next__", next_batches)
+    watcher.wrap(data, "batches", batches)
     watcher.wrap(train, "total_loss", total_loss)
     watcher.wrap(Validation, "run", watcher.validate)
     dist.run(train.main)
 
 
-def run_plain(watcher: Watcher, plain, recipe: dict, twice: bool) -> None:
-    def load(original, samples, index, *args):
-        return original(samples, index % count(samples), *args) | {"item": index}
-
-    def get_batch(original, samples, recipe, *args):
-        half = recipe | {"batch_size": recipe["batch_size"] // 2}
-        return first_sample_twice(original(samples, half, *args))
-
-    def compute_loss(original, net, batch, *args):
-        loss = original(net, batch, *args)
-        watcher.note_loss(loss, batch)
-        return loss
-
-    def save_checkpoint(checkpoint, path):
-        watcher.saved.append(as_arrays(checkpoint["model"]))
-
-    # Items are drawn with replacement: among a million, none comes twice by chance
-    count = plain.Samples.__len__
-    watcher.replace(plain.Samples, "__len__", lambda samples: 10**6)
-    watcher.wrap(plain.Samples, "load", load)
-    watcher.wrap(plain, "compute_loss", compute_loss)
-    watcher.replace(plain, "save_checkpoint", save_checkpoint)
-    watcher.replace(plain, "TINY", plain.TINY | recipe)
-    if twice:
-        watcher.wrap(plain, "get_batch", get_batch)
-    if twice and plain.__package__ == "mvdiff":
-        share_noise(watcher)
-    plain.main()
-
-
-def share_noise(watcher: Watcher) -> None:
-    """Give all objects of a batch the noise and the time steps that the first would have alone."""
-
-    def randint(original, high, size, **options):
-        return original(high, (1, *size[1:]), **options).expand(size)
-
-    watcher.wrap(torch, "randint", randint)
-    watcher.wrap(torch, "randn_like", lambda original, like: original(like[:1]).expand_as(like))
-    watcher.wrap(torch, "rand", lambda original, count, **options: original(1).expand(count))
-
-
-def main(module: str, words: list[str], folder: str, recipe: dict, twice: bool) -> None:
-    """words: the command line. recipe: entries that replace those of a plain.py's TINY. twice: a
-    batch of two samples holds the first of them twice.
-    """
+def main(module: str, words: list[str], folder: str, twice: bool) -> None:
+    """words: the command line. twice: a batch of two samples holds the first of them twice."""
     loop = import_module(module)
     scaler = torch.amp.GradScaler
     with Watcher() as watcher:
-        for owner in (torch, torch.amp):  # a CPU's is otherwise off
-            watcher.replace(owner, "GradScaler", lambda kind, enabled: scaler(kind, LOSS_SCALE))
+        # A CPU's is otherwise off
+        watcher.replace(torch.amp, "GradScaler", lambda kind, enabled: scaler(kind, LOSS_SCALE))
         watcher.replace(nn.Dropout, "forward", lambda _, x: x)  # it depends on the batch's size
         watcher.replace(sys, "argv", words)
         watcher.wrap(loop, "train_step", watcher.train_step)
-        if module.endswith(".plain"):
-            run_plain(watcher, loop, recipe, twice)
-        else:
-            run_train(watcher, loop, twice)
-    record = {"steps": watcher.steps, "validations": watcher.validations, "saved": watcher.saved}
+        run_train(watcher, loop, twice)
+    record = {"steps": watcher.steps, "validations": watcher.validations}
     Path(folder, f"rank_{os.environ.get('RANK', 0)}.pkl").write_bytes(pickle.dumps(record))
 
 

@@ -1,17 +1,16 @@
-"""The five train.py and the five plain.py in their smallest form, and a few watched runs of each.
+"""The five train.py in their smallest form, and a few watched runs of each.
 
 A run is made once for all test processes. watched_training.py describes its record.
 """
 
 import json
 import pickle
-from importlib import import_module
 from pathlib import Path
 from typing import NamedTuple
 
 import runs
 import torch
-from systems import MOGE, SYSTEMS, tiny_data
+from systems import SYSTEMS, tiny_data
 from watched_training import as_arrays
 
 LR = 1e-3
@@ -22,7 +21,7 @@ EMA_DECAY = 0.2  # the warm-up, (1 + step) / (10 + step), passes it in the third
 
 
 class Loop(NamedTuple):
-    """options: of train.py, or entries of plain.py's recipe. The rest is what they should do.
+    """options: of train.py. The rest is what they should do.
 
     schedule: factors on the rate in the first three steps. slow: the prefix of the parameters with
     a rate of their own. slow_schedule: theirs, if it differs. ema: the decays of those steps.
@@ -42,10 +41,6 @@ class Loop(NamedTuple):
     @property
     def system(self) -> str:
         return self.name.partition(".")[0]
-
-    @property
-    def is_plain(self) -> bool:
-        return self.name.endswith(".plain")
 
     @property
     def batch_size(self) -> int:
@@ -118,50 +113,7 @@ TRAIN = [  # they stop after three steps of a schedule of four
     ),
 ]
 
-LBM = {"input_size": (64, 64), "embed_dim": 32, "num_layers": 2, "memory_size": 2}
-LBM |= {"top_k_regions": 2, "num_neighbors": 2, "random_memory_mask_drop": 0}
-STEREO = {"vit_size": None, "max_disp": 32, "hidden_dims": (16, 16, 16), "n_gru_layers": 2}
-STEREO |= {"volume_dim": 8, "cnn_dims": (16, 24, 32, 40), "cnn_depths": (1, 1, 1, 1)}
-PI3 = {key[6:]: it for key, it in SYSTEMS["pi3"].options.items() if key.startswith("model.")}
-UNET = {"in_channels": 24, "out_channels": 12, "block_out_channels": (16, 16), "sample_size": 4}
-UNET |= {"layers_per_block": 1, "cross_attention_dim": 32, "cd_attention_mid": False}
-UNET |= {"norm_num_groups": 8}
-PLAIN = [  # their schedules have three steps
-    Loop(
-        "lbm.plain",
-        {"model": LBM, "size": (64, 64), "frames": 2, "points": 8, "warmup": 0.4},
-        schedule=(1, 1, 0.5),
-    ),
-    Loop(
-        "stereo.plain",
-        {"model": STEREO, "size": (32, 64), "iters": 1, "warmup_steps": 2, "lr_drop": 0.6},
-        schedule=(0.5, 1, 0.1),
-        ema=(0.1, 2 / 11, EMA_DECAY),
-    ),
-    Loop(
-        "moge.plain",
-        {"model": MOGE, "area": (42 * 56, 42 * 56), "num_tokens": (12, 12), "patches": []}
-        | {"encoder_lr_scale": SLOW},
-        schedule=(1, 2 / 3, 1 / 3),
-        slow="backbone.",
-        ema=(0.1, 2 / 11, EMA_DECAY),
-    ),
-    Loop(
-        "pi3.plain",
-        {"model": PI3, "size": (28, 42), "views": (2, 2), "warmup": 2 / 3, "clip_loss": 1000},
-        schedule=(0.5, 0.75, 0.25),
-        momenta=(0.85, 0.875, 0.925),
-        decays_vectors=False,
-    ),
-    Loop(
-        "mvdiff.plain",
-        {"model": UNET, "size": 32, "warmup_steps": 2, "camera_lr_scale": SLOW},
-        schedule=(0.5, 0.75, 0.25),
-        slow="class_embedding.",
-        ema=(0.1, 2 / 11, EMA_DECAY),
-    ),
-]
-LOOPS = {loop.name: loop for loop in TRAIN + PLAIN}
+LOOPS = {loop.name: loop for loop in TRAIN}
 
 
 class Kind(NamedTuple):
@@ -188,18 +140,14 @@ KINDS = {
 class Run:
     """The record of one rank, and the run's files."""
 
-    def __init__(self, loop: Loop, folder: Path, rank: int):
+    def __init__(self, folder: Path, rank: int):
         record = pickle.loads((folder / f"rank_{rank}.pkl").read_bytes())
         self.steps = record["steps"]
         self.validations = record["validations"]
-        self.saved = record["saved"]
         self.workspace = folder / "out"
-        self.loop = loop
 
     def kept(self, step: int) -> dict:
         """The weights of step 1, 2, ... that inference takes: the average, if there is one."""
-        if self.loop.is_plain:
-            return self.saved[step - 1]
         has_ema = any(self.workspace.glob("checkpoint/*_ema.pt"))
         return as_arrays(runs.checkpoint(self.workspace, step, "ema" if has_ema else "")["model"])
 
@@ -224,43 +172,27 @@ def train_words(loop: Loop, kind: Kind, data: Path, folder: Path) -> list[str]:
         options |= {"val.drawn": 0}
     if kind.ranks > 1 and "ema_warmup" in loop.options:
         options["ema_warmup"] = False
+    options = loop.options | options
     if not kind.has_ema:
+        options = {key: it for key, it in options.items() if not key.startswith("ema_")}
         options["ema"] = False
-    return system.words(data, folder / "out", loop.options, options)
-
-
-def plain_recipe(loop: Loop, kind: Kind, folder: Path) -> dict:
-    recipe = RATES | loop.options | {"steps": kind.steps, "save_every": 1, "workers": 0}
-    recipe["batch_size"] = kind.samples * loop.batch_size
-    recipe["accumulation"] = kind.accumulation
-    recipe["grad_clip"] = CLIP if kind.clips else 1e9
-    recipe["ema_decay"] = EMA_DECAY
-    if loop.system == "moge":  # only a pretrained encoder has a rate of its own
-        torch.manual_seed(0)
-        model = import_module(loop.name).build_model(recipe | {"checkpointing": False})
-        recipe["init"] = str(folder / "encoder.pth")
-        torch.save(model.backbone.state_dict(), recipe["init"])
-    return recipe
+    return system.words(data, folder / "out", options)
 
 
 def watched(tmp_path_factory, name: str, kind_name: str, rank: int = 0) -> Run:
-    """The run of a loop, such as "lbm.plain", of one of the KINDS."""
+    """The run of a loop, such as "lbm.train", of one of the KINDS."""
     loop = LOOPS[name]
     kind = KINDS[kind_name]
     data = tiny_data(tmp_path_factory, loop.system)
 
     def make(folder: Path) -> None:
         folder.mkdir(exist_ok=True)
-        job = {"module": name, "folder": str(folder), "recipe": {}, "twice": kind.samples == 2}
-        if loop.is_plain:
-            job["words"] = ["plain.py", str(data), str(folder / "out"), "--tiny"]
-            job["recipe"] = plain_recipe(loop, kind, folder)
-        else:
-            job["words"] = train_words(loop, kind, data, folder)
+        job = {"module": name, "folder": str(folder), "twice": kind.samples == 2}
+        job["words"] = train_words(loop, kind, data, folder)
         words = str(Path(__file__).with_name("watched_training.py")), json.dumps(job)
         if kind.ranks > 1:
             runs.run(*words, ranks=kind.ranks)
         else:
             runs.script(*words)
 
-    return Run(loop, runs.once(tmp_path_factory, f"watched_{name}_{kind_name}", make), rank)
+    return Run(runs.once(tmp_path_factory, f"watched_{name}_{kind_name}", make), rank)
