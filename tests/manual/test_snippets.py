@@ -67,7 +67,7 @@ def test_the_example_of_a_mixture_is_a_config_of_stereo(tmp_path):
 ELSEWHERE = {
     ("docs/onnx.md", "python"): 4,  # test_export.py
     ("docs/changing.md", "python"): 1,  # test_changing.py
-    ("docs/copying.md", "python"): 3,  # test_plain.py, test_plain_{fine_tuning,mixture}.py
+    ("docs/copying.md", "python"): 1,  # test_readme.py
     ("docs/python.md", "python"): 7,  # test_own_loop.py
     ("docs/training.md", "yaml"): 1,  # below
     ("stereo/README.md", "yaml"): 1,  # test_readme_stereo.py

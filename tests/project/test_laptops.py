@@ -63,10 +63,9 @@ def text_of(path: Path) -> str:
 
 @pytest.mark.rule
 def test_only_one_module_asks_for_the_system():
-    """But for plain.py, which stands alone."""
     asks = re.compile(r"sys\.platform|os\.name\b|import (fcntl|resource|msvcrt)|cv2\.imread\(")
     found = [path.relative_to(ROOT).as_posix() for path in SOURCES if asks.search(text_of(path))]
-    assert [name for name in found if not name.endswith("plain.py")] == ["common/runtime/system.py"]
+    assert found == ["common/runtime/system.py"]
 
 
 @pytest.mark.rule
