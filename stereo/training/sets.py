@@ -1,4 +1,4 @@
-"""The data of a run: its sets, how a training sample is read, and what is scored and drawn."""
+"""The data of a run: its sets, and what is scored and drawn."""
 
 from typing import Any
 
@@ -11,7 +11,6 @@ from common.draw import sample_sheet
 from common.log import Logger
 from common.options.values import Options
 from common.scoring.pictures import Sheet
-from common.sets.extra_keys import Read
 from common.sets.opened import RunData
 from common.validation import Validation
 from common.workspace import Workspace
@@ -44,19 +43,20 @@ def open_sets(workspace: Workspace) -> RunData:
     sets.count = len(dataset)
     sets.describe(log, workspace.has_new_data)
     sets.prepare_classes(log)
+    _try_losses(sets)
     if not workspace.origin and (warning := range_warning(dataset.sets, held_out, cfg)):
         log.text(warning)
     return sets
 
 
-def sample_reader(sets: RunData, device: torch.device, log: Logger) -> Read:
-    """Returns read(position, attempt). Losses that read extra keys are first tried on a sample."""
+def _try_losses(sets: RunData) -> None:
+    """Tries the losses that read extra keys on a training sample, before the run begins."""
     cfg = sets.cfg
-    read = sets.reader(log)
     if check_losses(cfg.loss, cfg.train_iters):
+        read = sets.completed(sets.train.read, warn=lambda line: None)  # the loader's will warn
         batch = data.stack([data.Guarded(read)[_UNUSED]])
+        device = torch.device("cuda" if torch.cuda.is_available() else "cpu")
         check_losses(cfg.loss, cfg.train_iters, data.to_device(batch, device))
-    return read
 
 
 def build_validation(

@@ -11,10 +11,10 @@ import torch._dynamo
 import torch._functorch.config
 from repetitions import repetition
 
+from stereo.command_line import parse
 from stereo.loss import foundation_stereo_loss
 from stereo.model import FoundationStereo
-from stereo.train import parse
-from stereo.training.compiling import compile_regions
+from stereo.training.compiling import speed_up
 
 pytestmark = pytest.mark.torch_from("2.14")  # older compilers lack the settings used here
 
@@ -67,7 +67,7 @@ def tiny(**options) -> FoundationStereo:
 def compiled(model: FoundationStereo, *words: str) -> list[str]:
     """Compile as train.py does. Returns the log, which goes on growing."""
     lines = []
-    compile_regions(SimpleNamespace(model=model), parse(["compile=true", *words]), lines.append)
+    speed_up(model, parse(["compile=true", *words]), SimpleNamespace(text=lines.append))
     return lines
 
 

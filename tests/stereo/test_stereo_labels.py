@@ -12,7 +12,8 @@ from repetitions import long_only
 from runs import ROOT, script
 from street_files import lidar, warnings_in
 
-from stereo import augment, plain, train
+from stereo import augment
+from stereo.command_line import parse
 from stereo.dataset import open_data
 from stereo.loss import total_loss
 from stereo.readers import list_pairs, read_truth
@@ -39,7 +40,7 @@ def convert(folder) -> str:
 def own_data(folder, *words):
     """(own.yaml as it applies to the official network, its training set)"""
     own = ["--config", str(ROOT / "stereo/configs/own.yaml"), "--data", str(folder / "out")]
-    cfg = train.parse([*own, *words])
+    cfg = parse([*own, *words])
     return cfg, open_data(cfg, 1)
 
 
@@ -111,22 +112,16 @@ def same_colours(monkeypatch):
     """Only the geometric augmentations remain, so that the ramps can be read."""
     monkeypatch.setattr(augment, "jitter", lambda left, right, *_: (left, right))
     monkeypatch.setattr(augment, "erase", lambda right, *_: right)
-    monkeypatch.setattr(plain, "jitter_colors", lambda images, _: images)
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("way", ["own.yaml", "stereo_augmentation", "plain.py"])
+@pytest.mark.parametrize("way", ["own.yaml", "stereo_augmentation"])
 def test_an_exact_network_has_nothing_to_learn(converted, way, same_colours):
-    if way == "plain.py":
-        pairs = plain.Samples(converted / "out", plain.PUBLISHED["size"], augment=True)
-        batch = plain.get_batch(pairs, plain.PUBLISHED, 0, 0)
-        loss_of = lambda out: plain.compute_loss(lambda *_: out, batch, plain.PUBLISHED)
-    else:
-        flips = ["--data.stereo_augmentation=true", "--data.flip_probability=1"]
-        cfg, dataset = own_data(converted, *(flips if way == "stereo_augmentation" else []))
-        dataset.sets[0].augment = set(dataset.sets[0].augment) - {"right_perturbation"}
-        batch = torch.utils.data.default_collate([dataset.read(i) for i in range(4)])
-        loss_of = lambda out: total_loss(out, batch, cfg.loss)["loss"]
+    flips = ["--data.stereo_augmentation=true", "--data.flip_probability=1"]
+    cfg, dataset = own_data(converted, *(flips if way == "stereo_augmentation" else []))
+    dataset.sets[0].augment = set(dataset.sets[0].augment) - {"right_perturbation"}
+    batch = torch.utils.data.default_collate([dataset.read(i) for i in range(4)])
+    loss_of = lambda out: total_loss(out, batch, cfg.loss)["loss"]
     found = map(exact_disparity, batch["left_image"].numpy(), batch["right_image"].numpy())
     truth, is_inner = (torch.tensor(np.stack(it)) for it in zip(*found, strict=True))
 
@@ -143,11 +138,11 @@ def test_an_exact_network_has_nothing_to_learn(converted, way, same_colours):
 
 
 @pytest.mark.expensive
-def test_flipping_drops_only_a_few_sparse_labels(converted, same_colours):
+def test_flipping_drops_only_a_few_sparse_labels(converted, same_colours, monkeypatch):
     _, dataset = own_data(converted, "--data.stereo_augmentation=true", "--data.flip_probability=1")
     sample = dataset.read(0)
     assert origin_of(sample["left_image"])[0][0] < 0  # mirrored
-    dataset.warps_sparse = True  # as in a resumed run of 0.16
+    monkeypatch.setattr(augment, "without_occluded", lambda truth: truth)
     every = dataset.read(0)["disparity_mask"]
     kept = sample["disparity_mask"].sum() / every.sum()
     assert kept == 1 if every.mean() > 0.1 else 0.8 < kept < 1

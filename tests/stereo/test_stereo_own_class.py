@@ -110,6 +110,15 @@ class Damaged(Pairs):
         return super().__getitem__(i) if i != 1 else 1 / 0
 
 
+class HeldOut(Labelled):
+    def view(self, i, is_right):
+        return super().view(i + 4, is_right)
+
+
+class Reference(Damaged):
+    view = lambda self, i, is_right: Pairs().view(i + 8, is_right)
+
+
 def changed(change):
     return [item | change(item) for item in map(Pairs().__getitem__, range(4))]
 
@@ -182,7 +191,7 @@ def test_the_same_run_as_from_files_whose_weights_never_import_the_class(file, f
     output = train(f"{source}:Labelled", workspace, augmented, "max_steps=1")
     assert "has the extra keys box, depth, scene, camera" in output
     train(f"{source}:Labelled", workspace, augmented, "workers=2")
-    same_end(workspace, tmp_path / "files", 2, but=(".record",))
+    same_end(workspace, tmp_path / "files", 2, but=(".run",))
 
     source.write_text(f"open({str(tmp_path / 'imported')!r}, 'w')")
     images = folder / "0/left.png", folder / "0/right.png"
@@ -194,7 +203,8 @@ def test_the_same_run_as_from_files_whose_weights_never_import_the_class(file, f
 @pytest.mark.slow
 def test_two_ranks_with_a_class_in_every_place(file, tmp_path):
     path = f"{file}:Labelled"
-    words = [f"{key}={path}" for key in ("data.datasets.0.path", "data.replay_from", "val.keep")]
+    words = [f"{key}={path}" for key in ("data.datasets.0.path", "data.replay_from")]
+    words += [f"val.keep={file}:HeldOut"]
     words += [f"val.datasets=[{{path: '{file}:Pairs'}}]", f"workspace={tmp_path}"]
     run(*TRAIN.split(), *words, "data.replay=0.5", "val.first=true", "workers=1", ranks=2)
     assert {"val/epe", "reference/epe", "loss/loss"} <= metrics(tmp_path)[2].keys()
@@ -267,11 +277,11 @@ def test_a_mixture_with_replay_and_validation_keeps_further_keys(
         f"data.datasets=[{{path: '{file}:Labelled', weight: 2}}, {{path: '{folder}', weight: 1}}]",
         *f"data.replay=0.3 data.replay_from={file}:Damaged max_bad_fraction=1".split(),
         f"val.datasets=[{{path: '{file}:Masked', mask: noc}}]",
-        *f"val.keep={file}:Damaged val.first=true val.pairs=1 batch_size=6".split(),
+        *f"val.keep={file}:Reference val.first=true val.pairs=1 batch_size=6".split(),
         *"loss.stereo.box.function=box_loss vis_every=2 num_vis_images=3".split(),
     )
     assert output.count("WARNING: 'box' of") == 1
-    assert f"skipped a validation pair: {file}:Damaged[1]: " in output
+    assert f"skipped a validation pair: {file}:Reference[1]: " in output
     sources = set()
     for batch in seen[-2:]:
         for path, has_box, box in zip(batch["path"], batch["has_box"], batch["box"], strict=True):
@@ -303,7 +313,7 @@ def test_a_further_input_reaches_the_network_everywhere(file, tmp_path, monkeypa
         return forward(self, left, right, iters, init_disp, every_iteration)
 
     monkeypatch.setattr(model.FoundationStereo, "forward", with_box)
-    held_out = f"val.datasets=[{{path: '{file}:Labelled'}}, {{path: '{file}:Pairs'}}]"
+    held_out = f"val.datasets=[{{path: '{file}:HeldOut'}}, {{path: '{file}:Pairs'}}]"
     more = "steps=1 val.pairs=1 vis_every=1 num_vis_images=1".split()
     output = train(f"{file}:Labelled", tmp_path, held_out, *more)
     assert "Pairs has no 'box': validating without that input" in output

@@ -1,12 +1,11 @@
 """stereo's weights hold their iterations and refinement, and all that runs them follows these."""
 
 import json
+import shlex
 import shutil
 
 import numpy as np
 import pytest
-import torch
-from repetitions import repetition
 from runs import ROOT, call, checkpoint, log_of, metrics, script
 
 from stereo import baselines, export
@@ -45,12 +44,12 @@ def evaluate(place, weights, *more) -> tuple[float, str]:
     return result["per_image"]["epe"], output
 
 
-@repetition  # of test_as_reported.py: eval.py gives the table's scores
-def test_eval_reproduces_the_validation_without_refinement(place):
-    assert "eval.py reproduces" not in log_of(place / "run")  # the table is the final evaluation's
-    options = "--no-refine --scale 1 --max_disparity 64".split()
+def test_the_printed_command_reproduces_the_validation(place):
+    (line,) = [it for it in log_of(place / "run").splitlines() if it.startswith("Evaluate: ")]
+    script(*shlex.split(line)[2:], "--out", place / "printed.json")
+    (result,) = json.loads((place / "printed.json").read_text()).values()
     best = min(row["val/epe"] for row in metrics(place / "run").values())
-    assert evaluate(place, place / "run", *options)[0] == pytest.approx(best, rel=1e-6)
+    assert result["per_image"]["epe"] == pytest.approx(best, rel=1e-6)
     refined, output = evaluate(place, place / "run", "--refine")
     assert "iters 2 (from the weights); refine on (option)" in output
     assert refined > 1.01 * best
@@ -87,28 +86,15 @@ def test_included_weights_keep_their_defaults_under_any_name(place):
     assert np.array_equal(base.infer(LEFT, RIGHT), base.infer(LEFT, RIGHT, iters=1))
 
 
-def test_a_run_inherits_the_settings_and_resumes_without_its_init(place):
+def test_a_run_inherits_the_iterations_and_resumes_without_its_init(place):
     shutil.copy(place / "run/checkpoint/00000001.pt", place / "start.pt")
     words = f"init={place}/start.pt", "init_section=none", "steps=2", "val.datasets=[]"
     assert "val.iters is 2, from the weights" in train(place, "next", *words, "max_steps=1")
     (place / "start.pt").unlink()
-    assert "config changed: val" not in train(place, "next", *words)
-    assert checkpoint(place / "next", 2)["inference"] == {"iters": 2, "refine": True}
+    assert "val.iters" not in train(place, "next", *words)
+    assert checkpoint(place / "next", 2)["inference"] == {"iters": 2}
 
 
-def test_the_table_of_best_weights_without_settings_names_their_iterations(place):
-    """As a run of an earlier version has them."""
-    shutil.copytree(place / "run", place / "earlier")
-    best = place / "earlier/checkpoint/best.pt"
-    content = torch.load(best, weights_only=True)
-    torch.save({key: value for key, value in content.items() if key != "inference"}, best)
-    train(place, "earlier", f"init={place}/copy.safetensors", "val.iters=2", "steps=1")
-    assert "validation pair, 2 iterations" in log_of(place / "earlier")
-
-
-@repetition  # of test_lbm_weights.py: plain.py keeps the settings
-def test_plain_keeps_the_settings_of_its_init(place):
-    init = place / "run/checkpoint/best.pt"
-    words = "--tiny --steps 1 --batch_size 1".split()
-    script("stereo/plain.py", place, place / "plain", "--init", init, *words)
-    assert load_model(place / "plain").inference_settings == {"iters": 2, "refine": False}
+def test_trained_weights_do_not_refine_although_their_init_does(place):
+    assert load_model(place / "copy.safetensors").inference_settings["refine"]
+    assert load_model(place / "run").inference_settings == {"iters": 2}
