@@ -8,7 +8,7 @@ import pytest
 import torch
 from repetitions import repetition
 from runs import call, metrics, same_end, script
-from test_moge_train import TINY, V1, images, unwatched  # noqa: F401 - fixtures
+from test_moge_train import TINY, V1, images  # noqa: F401 - a fixture
 from torch.utils.data import default_collate
 
 from moge import eval, loss, model, vis_data, weights

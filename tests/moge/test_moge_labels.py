@@ -19,7 +19,7 @@ import torch
 import torch.nn.functional as F
 from runs import ROOT, call, log_of, metrics, run, script
 from street_files import degrees, lidar, warnings_in
-from test_moge_train import V2, unwatched  # noqa: F401 - a fixture
+from test_moge_train import V2
 
 from common.images import write_image
 from moge import augment, command_line, loss, train, weights

@@ -5,7 +5,7 @@ import json
 import pytest
 import torch
 from runs import ROOT, metrics, script
-from test_moge_train import SMALL, V1, V2, images, unwatched  # noqa: F401 - fixtures
+from test_moge_train import SMALL, V1, V2, images  # noqa: F401 - a fixture
 
 from common import config
 from moge import command_line, weights

@@ -6,7 +6,7 @@ import pytest
 import torch
 import yaml
 from runs import ROOT, checkpoint, metrics, script
-from test_moge_train import TINY, V2, images, unwatched  # noqa: F401 - fixtures
+from test_moge_train import TINY, V2, images  # noqa: F401 - a fixture
 
 from common import config, optim
 from common.log import Logger
@@ -121,10 +121,14 @@ def test_lora_has_its_own_rate_and_follows_a_typed_one(version_2):
 
 
 @pytest.mark.expensive
-def test_lora_lowers_the_loss_in_a_short_run(images, tmp_path):  # noqa: F811
-    words = [*OWN, *SHORT, "--init", "small", "--data", images, "--lora", 8, "--overfit"]
-    script("moge/train.py", *words, "--steps", 20, "--workspace", tmp_path)
-    assert metrics(tmp_path)[20]["loss/global"] < 0.8 * metrics(tmp_path)[1]["loss/global"]
+def test_lora_learns_more_than_at_the_encoders_rate(images, tmp_path):  # noqa: F811
+    def gain(name: str, *more: str) -> float:
+        words = [*OWN, *SHORT, "--init", "small", "--data", images, "--lora", 8, "--overfit"]
+        script("moge/train.py", *words, "--steps", 10, "--workspace", tmp_path / name, *more)
+        rows = metrics(tmp_path / name)
+        return rows[1]["loss/global"] - rows[10]["loss/global"]
+
+    assert gain("own") > 5 * gain("low", "--lr", "5e-5") > 0
 
 
 @pytest.mark.expensive

@@ -30,7 +30,6 @@ from runs import (
 from common import config, dist, schedule
 from common.files.images import read_png16
 from common.images import read_image, write_image
-from common.runtime import watch
 from moge import eval, infer, train
 from moge.draw import comparison, depth_picture, normal_picture
 from moge.loss import check_table
@@ -55,13 +54,6 @@ SMALL = """--data.image_sizes [[56,42]] --data.check false --batch_size 1 --log_
 TINY = ["moge/train.py", "--config", "moge/configs/tiny.yaml", *SMALL.split()]
 TINY += ["--model", json.dumps(V1)]
 STRAIGHT = "--ema_warmup false --accumulation 2 --save_every 2 --keep_last 9 --max_steps 4"
-
-
-@pytest.fixture(autouse=True)
-def unwatched():
-    """Scripts that run in this process leave a watch, which would end it."""
-    yield
-    watch.stop()
 
 
 @pytest.fixture(scope="session")
