@@ -44,12 +44,11 @@ def test_synth_leaves_no_bar_in_a_log(tmp_path):
 
 @pytest.mark.rule
 def test_no_script_makes_a_bar_of_its_own():
-    """The training's own bar is made only on a terminal."""
     folders = ("lbm", "stereo", "moge", "pi3", "mvdiff", "common", "synth", "bench", "demo")
     sources = [path for name in folders for path in (runs.ROOT / name).rglob("*.py")]
     makes_bar = re.compile(r"\b(tqdm|trange)\((?!disable=True\))|partial\(tqdm|\(tqdm\):")
     found = {path.name for path in sources if makes_bar.search(path.read_text())}
-    assert found == {"bars.py", "log.py"}
+    assert found == {"bars.py"}
 
 
 @pytest.fixture

@@ -126,14 +126,15 @@ class Checks:
 
 
 @pytest.mark.parametrize(
-    "load, workers",
-    [(data.loader, 0), (data.loader, 1), (data.in_threads, 1)],
+    "can_fork, workers",
+    [(True, 0), (True, 1), (False, 1)],
     ids=["alone", "processes", "threads"],
 )
-def test_a_training_checks_a_file_once(load, workers, tmp_path):
+def test_a_training_checks_a_file_once(can_fork, workers, tmp_path, monkeypatch):
+    monkeypatch.setattr(data.system, "CAN_FORK", can_fork)
     samples = Checks(write(tmp_path / "a.txt", "one"))
     with training():
-        batches = list(load(samples, [[0], [1], [2]], workers))
+        batches = list(data.loader(samples, [[0], [1], [2]], workers))
     assert [int(batch["checks"][0]) for batch in batches] == [1, 1, 1]
 
 

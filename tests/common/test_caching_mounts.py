@@ -1,4 +1,4 @@
-"""Imitations of mounts that remember old sizes and missing names, or that cannot append."""
+"""Imitations of mounts that remember missing names, or that cannot append."""
 
 import builtins
 import errno
@@ -11,57 +11,18 @@ import pytest
 import runs
 from repetitions import one_of
 from test_known_sources import ALL, OPTIONS, project  # noqa: F401
-from test_run import steps_in, train  # noqa: F401
+from test_workspace import train  # noqa: F401
 from test_run_sequences import files_in, home  # noqa: F401
 
+from common import checkpoint
 from common.files import locks
-from common.run import Run
 
 
-def cut_first_read(monkeypatch, size: int) -> list[Path]:
-    """s3fs and sshfs cut a file's first read to the size that they remember. Returns the cuts."""
-    read_bytes = Path.read_bytes
-    cut = []
-
-    def read(path: Path) -> bytes:
-        if path.name == "latest.pt" and not cut:
-            cut.append(path)
-            return read_bytes(path)[:size]
-        return read_bytes(path)
-
-    monkeypatch.setattr(Path, "read_bytes", read)
-    return cut
-
-
-def test_a_run_resumes_after_a_first_read_that_is_cut_short(train, monkeypatch):  # noqa: F811
-    train(max_steps=4)
-    cut = cut_first_read(monkeypatch, Path("run/checkpoint/latest.pt").stat().st_size - 64)
-    outcome = train(max_steps=5)
-    assert cut and outcome.refusal == "" and list(outcome.weights) == [5]
-
-
-@pytest.mark.parametrize("has_steps", [True, False])
-def test_a_real_second_run_is_still_refused(has_steps, train, monkeypatch):  # noqa: F811
-    start = Run.start
-
-    def start_late(*arguments):
-        monkeypatch.setattr(Run, "start", start)
-        train(max_steps=4)
-        start(*arguments)
-
-    if has_steps:
-        train(max_steps=2)
-        cut_first_read(monkeypatch, Path("run/checkpoint/latest.pt").stat().st_size - 64)
-    monkeypatch.setattr(Run, "start", start_late)
-    assert "another run" in train().refusal
-    assert steps_in("run") == [2, 4]
-
-
-@pytest.mark.parametrize("stale", one_of([".", "run", "run/checkpoint"], "run"))
+@pytest.mark.parametrize("stale", [".", "run"])
 def test_a_name_that_nfs_remembers_as_missing_is_found(stale, train, monkeypatch):  # noqa: F811
     """It forgets that a name was missing when the folder with that name is opened."""
     train(max_steps=2)
-    scandir, is_file = os.scandir, Path.is_file
+    scandir, steps_in = os.scandir, checkpoint.steps_in
     opened = set()
     looks = []
 
@@ -70,14 +31,12 @@ def test_a_name_that_nfs_remembers_as_missing_is_found(stale, train, monkeypatch
             opened.add(os.path.abspath(path))
         return scandir(path)
 
-    def is_visible(path: Path, **options) -> bool:
-        if path.name == "latest.pt":
-            looks.append(os.path.abspath(stale) in opened)
-            return looks[-1] and is_file(path, **options)
-        return is_file(path, **options)
+    def visible_steps(folder: Path) -> list[int]:
+        looks.append(os.path.abspath(stale) in opened)
+        return steps_in(folder) if looks[-1] else []
 
     monkeypatch.setattr(os, "scandir", open_folder)
-    monkeypatch.setattr(Path, "is_file", is_visible)
+    monkeypatch.setattr(checkpoint, "steps_in", visible_steps)
     outcome = train(max_steps=3)
     assert looks[0] and outcome.refusal == "" and list(outcome.weights) == [3]
 

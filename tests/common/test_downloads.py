@@ -33,7 +33,6 @@ from common.files.mapped import read_metadata
 from common.weights import read_weights
 from common.zoo import hub, pretrained
 from common.zoo.encoders import load_encoder
-from moge.nets import pretrained as plain
 from mvdiff.weights import part_file
 
 WEIGHT = torch.tensor([[7.0]])
@@ -68,9 +67,8 @@ LOADERS = {
     "base": (pretrained.ENCODER, load_base_encoder),
     "mvdiff": ("owner/parts", lambda name: read_weights(part_file(name, "vae"))[0]["weight"]),
     "timm": (TIMM, load_timm_encoder),
-    "plain": ("owner/name", lambda name: plain.read_weights(plain.find_file(name))[0]["weight"]),
 }
-every_loader = pytest.mark.parametrize("loader", one_of(LOADERS, "hub", "plain"))
+every_loader = pytest.mark.parametrize("loader", one_of(LOADERS, "hub"))
 
 
 def load(loader: str, suffix: str = "") -> Tensor:
@@ -230,7 +228,7 @@ CAUSES = {
     "read-only": (lambda it: it.break_cache(errno.EROFS), "Read-only.*HF_HOME"),
 }
 QUICK = [("hub", "403"), ("hub", "bad token"), ("hub", "mistyped"), ("hub", "quota")]
-QUICK += [("plain", "403 on GET"), ("plain", "bad token, no model"), ("plain", "read-only")]
+QUICK += [("hub", "403 on GET"), ("hub", "bad token, no model"), ("hub", "read-only")]
 
 
 @pytest.mark.parametrize(("loader", "cause"), one_of(list(product(LOADERS, CAUSES)), *QUICK))
@@ -273,7 +271,7 @@ def test_without_its_encoder_the_default_network_is_small(cause, server, tmp_pat
     assert pretrained.included(tmp_path) == "small"
 
 
-@pytest.mark.parametrize("loader", one_of(["hub", "timm", "mvdiff", "plain"], "plain"))
+@pytest.mark.parametrize("loader", one_of(["hub", "timm", "mvdiff"], "hub"))
 def test_after_the_plain_404_of_a_mirror_the_next_file_is_tried(loader, server):
     server.is_mirror = True
     repo = LOADERS[loader][0]
@@ -283,19 +281,7 @@ def test_after_the_plain_404_of_a_mirror_the_next_file_is_tried(loader, server):
     line = failure(loader)
     assert "HF_HUB_OFFLINE" not in line and "hf download" not in line
     server.files[repo] = files
-    if torch.__version__ < "2.6":  # which downloads only the published pickles
-        assert "PyTorch" in failure(loader)
-    else:
-        assert load(loader).equal(WEIGHT)
-
-
-def test_plain_tries_the_next_file_of_a_mirror_that_denies_absent_ones(server):
-    """As a bucket does that may not be listed."""
-    server.is_mirror = True
-    server.status_of_absent = 403
-    server.files["owner/name"] = {"second.safetensors": CONTENT}
-    path = plain.find_file("owner/name", ["first.safetensors", "second.safetensors"])
-    assert path.read_bytes() == CONTENT
+    assert load(loader).equal(WEIGHT)
 
 
 @every_loader
@@ -324,7 +310,7 @@ def test_a_training_names_the_option_for_other_weights(cause, server):
 
 # ------------------------------------------------------------------------------ advice
 
-ADVISED = [(it, "") for it in ("base", "mvdiff", "timm", "plain")]
+ADVISED = [(it, "") for it in ("base", "mvdiff", "timm")]
 ADVISED += [("mvdiff", "@v2"), ("timm", "@v2")]
 
 
@@ -379,9 +365,8 @@ PLACEHOLDERS = {
     "error of a bucket": (b'<?xml version="1.0"?><Error>AccessDenied</Error>', "web page"),
     "other text": (b"no weights, and nothing that is known", ""),
 }
-READERS = {"common": read_weights, "plain": plain.read_file}
-READERS |= {"metadata": read_metadata, "onnx": OnnxFile}
-READ = [*product(["common", "plain"], ["w.pt", "w.safetensors"])]
+READERS = {"common": read_weights, "metadata": read_metadata, "onnx": OnnxFile}
+READ = [("common", "w.pt"), ("common", "w.safetensors")]
 READ += [("metadata", "w.safetensors"), ("onnx", "w.onnx")]
 
 
@@ -406,5 +391,4 @@ def test_weights_that_begin_like_a_web_page_load(start, tmp_path):
     path = tmp_path / "w.safetensors"
     path.write_bytes(start.ljust(8, b"\0") + text + WEIGHT.numpy().tobytes())
     assert read_weights(path)[0]["weight"].equal(WEIGHT)
-    assert plain.read_file(path)["model"]["weight"].equal(WEIGHT)
     assert read_metadata(path) == {"note": "<html>"}

@@ -4,18 +4,16 @@ import pytest
 from test_downloads import CONTENT, server  # noqa: F401
 
 from common.zoo import hub
-from moge.nets import pretrained as plain
 
 FILES = ["first.safetensors", "second.safetensors"]
 
 
 @pytest.mark.parametrize("status", [400, 403, 500, 502])
-@pytest.mark.parametrize("download", [hub.download, plain.download], ids=["hub", "plain"])
-def test_the_next_file_is_tried_and_the_answer_named_if_none_is_left(download, status, server):  # noqa: F811
+def test_the_next_file_is_tried_and_the_answer_named_if_none_is_left(status, server):  # noqa: F811
     server.is_mirror = True
     server.status_of_absent = status
     server.files["owner/name"] = {}
     with pytest.raises(OSError, match=f"HTTP {status}"):
-        download("owner/name", FILES)
+        hub.download("owner/name", FILES)
     server.files["owner/name"] = {FILES[1]: CONTENT}
-    assert download("owner/name", FILES).read_bytes() == CONTENT
+    assert hub.download("owner/name", FILES).read_bytes() == CONTENT

@@ -9,7 +9,7 @@ import pytest
 from common.files.results import write_results
 from common.files.tables import read_names
 from common.sets.survey import kept_rows, write_names
-from moge import plain, readers
+from moge import readers
 
 NAMES = ["=SUM(1)", "+1", "-a", "@a", "'=a", "a=1"]
 CELLS = ["'=SUM(1)", "'+1", "'-a", "'@a", "''=a", "a=1"]
@@ -43,4 +43,3 @@ def test_an_index_keeps_the_spaces_that_a_folder_has(tmp_path):
         (tmp_path / name).mkdir()
     (tmp_path / ".index.txt").write_text("a \n b\n c  \n \n")
     assert readers.read_index(tmp_path) == ["a ", " b", "c"]
-    assert plain.read_index(tmp_path / ".index.txt") == [Path("a "), Path(" b"), Path("c")]

@@ -1,4 +1,4 @@
-"""Random sequences of commands in one workspace. After each, what docs/training.md promises holds.
+"""Random sequences of commands in one workspace. After each, the rules of common/resume.py hold.
 
 A failure names its seed and lists the commands; `play(seed, folder)` repeats it.
 """
@@ -6,29 +6,26 @@ A failure names its seed and lists the commands; `play(seed, folder)` repeats it
 import json
 import random
 import shutil
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import pytest
-import runs
 import torch
 import trivial
 from repetitions import long_only
 from trivial import Outcome, error_of, rate_at, reference_error
 
-from common import source
-from common.scoring.results import is_out_of_patience
 from common.weights import read_weights
 
 WEIGHTS = {"a.pt": 1.0, "copy_of_a.pt": 1.0, "b.pt": -2.0, "c.pt": 0.5, "copy_of_c.pt": 0.5}
 STARTS = WEIGHTS | {"./a.pt": 1.0, "./c.pt": 0.5}
 # Values of `checkpoint` that mean the same
-SAME = {"./c.pt": "c.pt", "copy_of_c.pt": "c.pt", "./other": "other"}
+SAME = {"./c.pt": "c.pt", "./other": "other"}
 CHOICES = {  # None: the option is left out
     "lr": [None, 0.05, 0.3, 1.5],
     "epochs": [1, 2, 3],
     "max_steps": [None, None, 1, 3, 5],
-    "checkpoint": [*"latest latest latest none none 2 4 c.pt other other:2".split(), *SAME],
+    "checkpoint": [*"latest latest latest latest none none 2 4 c.pt other other:2".split(), *SAME],
     "init": [None, None, "null", "a.pt", "./a.pt", "copy_of_a.pt", "b.pt"],
     "data.root": ["train.json", "./train.json", "staged.json"],
     "batch_size": [1, 2],
@@ -41,41 +38,34 @@ CHOICES = {  # None: the option is left out
     "patience": [0, 0, 1, 2],
     "keep_last": [1, 3],
 }
-
-
-@dataclass(frozen=True)
-class Asked:
-    """The training options of a command."""
-
-    lr: float = 0.3
-    epochs: int = 1
-    batch_size: int = 1
-    split: tuple = (1, None)  # accumulation, total_batch_size
-    root: Path = Path("train.json")
-    init: float | None = None  # the weight in that file
+# The options that change the trained weights, and their defaults
+TRAINING = {"lr": 0.3, "epochs": 1, "batch_size": 1, "accumulation": 1, "total_batch_size": None}
+TRAINING |= {"data.root": "train.json", "init": None}
+CURVES = {"weight", "val/error"}
+SAME_RUN = {"epochs", "batch_size", "data.root"}  # a change of these starts no run over
 
 
 @dataclass(frozen=True)
 class Training:
-    """A run as of one of its steps."""
+    """A run as of one of its steps. The defaults are those of the run in other/."""
 
-    asked: Asked = Asked()  # by the command that made the step
-    first: Asked = Asked()  # by the one that began the run, or took it back
-    start: str = "latest"  # what that one named
-    init: float | None = None
+    asked: dict = field(default_factory=TRAINING.copy)
+    start: str = "latest"  # the `checkpoint` that began the run, or took it back
     total: int = 1  # batch size
+    accumulation: int = 1  # with which that was reached
     samples: int = 4
     epoch: int = 4  # its steps
 
 
 @dataclass(frozen=True)
 class Expected:
-    """What the manual's table says about a command."""
+    """What the rules say about a command."""
 
-    action: str  # "either": it may be refused or followed
+    action: str  # refuse | follow | either
     step: int = 0
-    training: Training = Training()
+    training: Training = field(default_factory=Training)
     is_own: bool = False  # it starts from a checkpoint of the workspace
+    has_changes: bool = False  # of the run that it continues
 
 
 def weight_in(name) -> float:
@@ -86,9 +76,8 @@ def files_in(folder: Path) -> dict[Path, bytes]:
     return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
 
 
-def weight_files(files: dict[Path, bytes], folder: Path | None = None) -> set[bytes]:
-    chosen = [path for path in files if path.suffix == ".pt" and path.name != "latest.pt"]
-    return {files[path] for path in chosen if folder in (None, path.parent)}
+def weight_files(files: dict[Path, bytes]) -> set[bytes]:
+    return {files[path] for path in files if path.suffix == ".pt" and path.name != "latest.pt"}
 
 
 class Player:
@@ -108,7 +97,9 @@ class Player:
         for key in ("init", "val.keep", "patience", "max_steps", "accumulation", "lr"):
             self.options[key] = self.random.choice(CHOICES[key])
         self.options["checkpoint"] = self.random.choice(["latest", "latest", "none", "c.pt"])
-        (home / "default.yaml").write_text(trivial.DEFAULTS)
+        if self.options["checkpoint"] in STARTS:
+            self.options["init"] = None
+        trivial.defaults_of(home).write_text(trivial.DEFAULTS)
 
         self.weights: dict[int, float] = {}  # of the run's steps
         self.read: dict[int, int] = {0: 0}  # the position after each
@@ -119,6 +110,8 @@ class Player:
         choice = self.random.choice
         for key in self.random.choices([*CHOICES, *"lr epochs checkpoint".split() * 2], k=2):
             self.options[key] = choice(CHOICES[key])
+        if self.options["checkpoint"] in STARTS:  # which takes the place of `init`
+            self.options["init"] = None
         event = choice(["gpus", "samples", "labels", "held out", "new option", *[""] * 4])
         if event == "gpus":
             self.gpus = choice([1, 2, 3])
@@ -129,7 +122,7 @@ class Player:
         elif event == "held out":
             self.labels = [*self.labels, 9.0]
         elif event == "new option":
-            with open(self.home / "default.yaml", "a") as file:
+            with open(trivial.defaults_of(self.home), "a") as file:
                 file.write(f"option_{len(self.story)}: 0\n")
             self.story.append("default.yaml has a new option")
 
@@ -161,83 +154,70 @@ class Player:
             assert weight_in(self.folder) == weight_in(copy)
             last = "checkpoint/latest.pt"
             assert weight_in(self.folder / last) == weight_in(copy / last)
-            assert rows(self.folder / "metrics.jsonl") == rows(copy / "metrics.jsonl")
+            assert curves(self.folder) == curves(copy)
         elif not outcome.refusal and not outcome.was_killed and self.random.random() < 0.3:
             best = weight_in(self.folder)
             assert not self.command(None, is_repeated=True, own_config=own_config).weights
             assert weight_in(self.folder) == best
 
-    # ------------------------------------------------------------------------------ the table
+    # ------------------------------------------------------------------------------ the rules
 
-    def asked(self) -> Asked:
-        options = self.options
-        split = (options["accumulation"] or 1, options["total_batch_size"])
-        root, init = Path(options["data.root"]), STARTS.get(options["init"])
-        lr = options["lr"] or 0.3
-        return Asked(lr, options["epochs"], options["batch_size"], split, root, init)
+    def asked(self) -> dict:
+        asked = {key: self.options[key] or default for key, default in TRAINING.items()}
+        for key in ("init", "data.root"):
+            asked[key] = None if asked[key] in (None, "null") else asked[key].removeprefix("./")
+        return asked
 
-    def total(self, before: Training | None) -> int:
-        """The total batch size: as before, unless the command asks for another."""
+    def changes(self, run: Training) -> set[str]:
         asked = self.asked()
-        accumulation, total = asked.split
-        if before and asked.split == before.asked.split:
-            return before.total
-        return total or asked.batch_size * accumulation * self.gpus
+        changed = {key for key in asked if asked[key] != run.asked[key]}
+        total = asked["accumulation"] * asked["batch_size"] * self.gpus
+        if asked["accumulation"] == run.accumulation or total == run.total:
+            changed.discard("accumulation")
+        return changed
 
     def continues(self, which: str, step: int) -> bool:
         """Whether the command takes the newest checkpoint, which is of this step."""
-        asked, run = self.asked(), self.trainings[step]
+        run = self.trainings[step]
         if which not in ("latest", run.start):
             return False
         if step == 0:
-            return asked == run.first
-        has_same_init = asked.init == (run.first.init if asked.init is None else run.init)
-        has_same_total = asked.split == run.first.split or self.total(run) == run.total
-        is_same = asked.lr == run.first.lr and has_same_init and has_same_total
-        return which == "latest" or (is_same and asked.epochs >= run.first.epochs)
+            return not self.changes(run)
+        return which == "latest" or self.changes(run) <= SAME_RUN
 
     def expect(self) -> Expected:
         options, asked = self.options, self.asked()
         which = SAME.get(options["checkpoint"], options["checkpoint"])
         newest = max(self.saved_steps, default=None)
-        if options["total_batch_size"]:
-            accumulation, rest = divmod(options["total_batch_size"], asked.batch_size * self.gpus)
-            if rest or options["accumulation"] not in (None, accumulation):
-                return Expected("refuse")
-
         continues = newest is not None and self.continues(which, newest)
         step = newest if continues else {"2": 2, "4": 4, "other": 4, "other:2": 2}.get(which, 0)
         is_own = continues or which.isdigit()
         if is_own and step not in self.saved_steps:
             return Expected("refuse")
-        before = self.trainings[step] if is_own else Training()
-        total = self.total(before if step else None)
-        epoch = before.epoch if step else max(1, len(self.targets) // total)
-        init = before.init if is_own else asked.init
-        now = Training(asked, asked, which, init, total, len(self.targets), epoch)
-        if continues:
-            now = replace(now, first=before.first, start=before.start)
-        return Expected(self.action(before, now, step, is_own), step, now, is_own)
+        before = self.trainings[step] if is_own else Training() if step else None
+        changes = self.changes(before) if before else set()
+        if "init" in changes or any(options[key] is None for key in changes):
+            return Expected("refuse")
 
-    def action(self, before: Training, now: Training, step: int, is_own: bool) -> str:
-        options, asked = self.options, now.asked
-        last_step = min(asked.epochs * now.epoch, options["max_steps"] or 99)
-        if is_own and asked.init not in (None, before.init):
-            return "refuse"
-        if is_own and options["init"] == "null" and before.init is not None:
-            # Going back without `init` makes the run forget that it had one
-            return "either" if before.first.init is None else "refuse"
-        if not is_own or step < max(self.saved_steps):
-            return "new" if step < last_step else "refuse"
+        at_once = asked["batch_size"] * self.gpus
+        kept = before.total if before and "accumulation" not in changes else None
+        total = asked["total_batch_size"] or kept or at_once * asked["accumulation"]
+        accumulation, rest = divmod(total, at_once)
+        if rest or (not kept and options["accumulation"] not in (None, accumulation)):
+            return Expected("refuse")
 
-        is_same = replace(asked, split=(), init=None) == replace(before.asked, split=(), init=None)
-        is_same = is_same and now.samples == before.samples
-        is_same = is_same and (now.total == before.total or step == 0)
-        ended = is_out_of_patience(self.folder / "progress.json", options["patience"], step)
-        if step < last_step and not ended:
-            return "resume" if is_same else "extend"
-        drops_init = asked.init is None and before.asked.init is not None
-        return "resume" if is_same and not drops_init else "refuse"
+        if before:
+            asked = before.asked | {key: asked[key] for key in changes}
+        start = before.start if continues else which
+        epoch = before.epoch if before else max(1, len(self.targets) // total)
+        now = Training(asked, start, total, accumulation, len(self.targets), epoch)
+        has_changes = bool(changes) or (before is not None and before.samples != now.samples)
+        action = "follow"
+        if step >= min(asked["epochs"] * epoch, options["max_steps"] or 99):
+            action = "follow" if is_own and not has_changes else "refuse"
+        elif is_own and has_changes and options["patience"]:  # which may have ended it
+            action = "either"
+        return Expected(action, step, now, is_own, has_changes)
 
     # ------------------------------------------------------------------------------ the checks
 
@@ -247,19 +227,17 @@ class Player:
         outcome = self.train(self.folder, kill_after, own_config)
         about = f"{self.gpus} GPUs, {len(self.targets)} samples, {self.labels}, kill {kill_after}"
         words = "its own config.yaml" if own_config else self.options
-        self.story += [f"{words}, {about}", outcome.output + outcome.refusal]
-        assert expected.action in ("either", "refuse" if outcome.refusal else outcome.action)
+        self.story += [f"{words}, {about}", outcome.output + outcome.refusal + outcome.failure]
+        assert not outcome.failure
+        assert expected.action in ("either", "refuse" if outcome.refusal else "follow")
         if outcome.refusal:
             assert not is_repeated
             assert "\n" not in outcome.refusal and ": " in outcome.refusal
             assert files_in(self.folder) == before
             return outcome
-        plain_start = f"\nnew: starting a new run in {self.folder}\n"  # which is not printed
-        if outcome.action != "new" or plain_start not in runs.log_of(self.folder):
-            assert outcome.output.startswith(f"{outcome.action}: ")
         self.check_start(outcome, expected, is_repeated)
-        self.check_steps(outcome, expected.training)
-        self.check_files(outcome, before)
+        self.check_steps(outcome, expected)
+        self.check_files(expected, before)
         if not outcome.was_killed:
             self.check_scores(outcome)
         return outcome
@@ -275,17 +253,17 @@ class Player:
             self.weights, self.trainings = {}, {step: training}
             self.read = {step: step}
             if not step:
-                assert outcome.first_weight == STARTS.get(training.start, training.init or 0.0)
+                name = training.start if training.start in STARTS else training.asked["init"]
+                assert outcome.first_weight == STARTS.get(name, 0.0)
         self.weights = {old: value for old, value in self.weights.items() if old < step}
         self.weights[step] = outcome.first_weight
 
-    def check_steps(self, outcome: Outcome, training: Training) -> None:
-        options = self.options
+    def check_steps(self, outcome: Outcome, expected: Expected) -> None:
+        options, training = self.options, expected.training
         length = options["epochs"] * training.epoch
-        batch = options["batch_size"] * self.gpus
-        assert outcome.stride == batch * max(1, round(training.total / batch))
+        assert outcome.stride == training.total
         for step, rate in outcome.rates.items():
-            assert rate == rate_at(step - 1, length, training.asked.lr)
+            assert rate == rate_at(step - 1, length, training.asked["lr"])
             assert 0 <= outcome.positions[step] - self.read[step - 1] < outcome.stride
             self.read[step] = outcome.positions[step] + outcome.stride
             self.trainings[step] = training
@@ -294,18 +272,18 @@ class Player:
             return
         last = max(self.weights)
         assert weight_in(self.folder / "checkpoint" / "latest.pt") == self.weights[last]
-        assert outcome.weights or outcome.action == "resume"  # no change is ignored
+        assert outcome.weights or not expected.has_changes  # no change is ignored
         if not options["patience"]:
             assert last >= min(length, options["max_steps"] or length)
 
-    def check_files(self, outcome: Outcome, before: dict[Path, bytes]) -> None:
+    def check_files(self, expected: Expected, before: dict) -> None:
         folder = self.folder / "checkpoint"
         self.saved_steps = [int(path.stem) for path in folder.glob(8 * "[0-9]" + ".pt")]
         for step in self.saved_steps:
             assert weight_in(folder / f"{step:08d}.pt") == self.weights[step]
         logged = [row for row in rows(self.folder / "metrics.jsonl") if "weight" in row]
         assert all(row["weight"] == self.weights[row["step"]] for row in logged)
-        if outcome.action == "new":
+        if not expected.is_own:
             assert weight_files(before) <= weight_files(files_in(self.folder))
 
     def check_scores(self, outcome: Outcome) -> None:
@@ -338,6 +316,12 @@ def rows(path: Path) -> list[dict]:
     return [json.loads(line) for line in path.read_text().splitlines()]
 
 
+def curves(folder: Path) -> list[tuple]:
+    """The logged weights and scores."""
+    logged = rows(folder / "metrics.jsonl")
+    return [(row["step"], key, row[key]) for row in logged for key in row.keys() & CURVES]
+
+
 def prepare(home: Path) -> None:
     """Weights to start from, and another run to continue."""
     for name, weight in WEIGHTS.items():
@@ -360,8 +344,6 @@ def play(seed: int, home: Path, commands: int = 5) -> None:
 @pytest.fixture
 def home(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    # To read and pack the real code would double the time of a command
-    monkeypatch.setattr(source, "of_scripts", lambda _: {"train.py": b""})
     prepare(tmp_path)
     return tmp_path
 

@@ -1,8 +1,6 @@
 """A run records its launches and keeps their code."""
 
-import json
 import platform
-import runpy
 import shutil
 import socket
 import subprocess
@@ -32,21 +30,19 @@ class Set:
 
 @pytest.fixture
 def train(tmp_path, monkeypatch):
-    """Runs a command of a copy of trivial.py, in a folder `mine` with a loss.py: 8 steps."""
+    """Runs a command of trivial.py, whose folder is `mine` with a loss.py: 8 steps."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(user_code, "_files", {})
     Path("mine/nets").mkdir(parents=True)
-    shutil.copy(trivial.__file__, "mine/train.py")
     shutil.copy(ROOT / "lbm" / "__init__.py", "mine")
     for name in ("loss.py", "nets/head.py"):
         Path("mine", name).write_text("WEIGHT = 1\n")
     Path("train.json").write_text("[3, 5, 4, 6]")
-    copy = runpy.run_path(str(tmp_path / "mine" / "train.py"))
     usual = {"data.root": "train.json", "workspace": "run", "epochs": 2}
 
     def command(kill_after: int | None = None, **options) -> list[str]:
         """Returns the lines about changed code."""
-        outcome = copy["train"](tmp_path, usual | options, kill_after=kill_after)
+        outcome = trivial.train(tmp_path, usual | options, kill_after=kill_after, real=["source"])
         assert not outcome.refusal
         return [line for line in outcome.output.splitlines() if line.startswith("code ")]
 
@@ -119,26 +115,29 @@ def test_the_folder_common_and_the_data_files_are_kept_and_nothing_else(train):
     (archive,) = archives()
     code = kept(archive)
     shared = {path.relative_to(ROOT).as_posix() for path in (ROOT / "common").rglob("*.py")}
-    own = {f"mine/{name}.py" for name in ("__init__", "train", "loss", "nets/head")}
+    own = {f"mine/{name}.py" for name in ("__init__", "loss", "nets/head")}
     assert set(code) == shared | own | {"data/my_data.py", "data/labels.py"}
-    assert code["common/run.py"] == (ROOT / "common" / "run.py").read_bytes()
+    assert code["common/log.py"] == (ROOT / "common" / "log.py").read_bytes()
     assert archive.stat().st_size < sum(map(len, code.values())) / 2
 
     Path("labels.py").write_text("CAT = 2\n")
     assert train() == ["code changed since step 2: data/labels.py"]
 
 
-def test_a_fork_elsewhere_is_kept_with_the_folders_that_it_imports(tmp_path):
-    import lbm.loss
-
-    for name in ("fork.py", "helpers.py", "unrelated.py"):
+def test_a_script_elsewhere_is_kept_without_its_neighbours(tmp_path, monkeypatch):
+    for name in ("fork.py", "unrelated.py"):
         (tmp_path / name).touch()
-    helpers = type(sys)("helpers")
-    helpers.__file__ = str(tmp_path / "helpers.py")
-    names = {"helpers": helpers, "loss": lbm.loss.total_loss, "torch": torch, "json": json}
-    code = source.of_scripts([{"__file__": str(tmp_path / "fork.py")} | names, {}])
+    monkeypatch.setattr(sys.modules["__main__"], "__file__", str(tmp_path / "fork.py"), False)
+    code = source.of_training(ROOT / "lbm")
     assert {name.split("/")[0] for name in code} == {"fork.py", "lbm", "common"}
     assert "lbm/nets/backbone.py" in code
+
+
+def test_only_the_files_that_run_are_in_use():
+    import lbm.loss  # noqa: F401
+
+    code = {"lbm/loss.py": b"", "lbm/my_notes.py": b"", "data/mine.py": b""}
+    assert set(source.in_use(code)) == {"lbm/loss.py", "data/mine.py"}
 
 
 @pytest.mark.expensive
@@ -176,10 +175,7 @@ def test_changed_files_are_named_until_they_have_trained_a_step(train):
     assert train(kill_after=1) == train(max_steps=6) == [line]
     assert train() == train() == [] and len(archives()) == 2
 
-    edit(1)
-    Path("mine/new.py").unlink()
-    assert train() == train() == [line.replace("4", "8")]  # the scores are still the old code's
-    assert len(archives()) == 2 and len(source.launches_of(Path("run"))) == 8
+    assert len(source.launches_of(Path("run"))) == 6
 
 
 @pytest.mark.expensive
@@ -232,7 +228,6 @@ def test_the_command_of_the_manual_shows_the_difference(train):
     train(workspace="first")
     edit(2)
     train(workspace="second")
-    train(workspace="first")  # only reports
     expected = "--- a/mine/loss.py\n+++ b/mine/loss.py\n@@ -1 +1 @@\n-WEIGHT = 1\n+WEIGHT = 2\n"
     assert diff("first", "second") == expected
     assert diff(archives("second")[0], "second") == "the code is the same\n"

@@ -7,124 +7,58 @@ import shlex
 import sys
 import warnings
 import zipfile
-from types import SimpleNamespace
 
-import huggingface_hub
 import numpy as np
 import pytest
 import torch
-from huggingface_hub import errors
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 from PIL import Image
 from runs import ROOT, run, script
-from systems import SYSTEMS, tiny_data
 from torch.torch_version import TorchVersion
 from videos import make_video
 
 from common import weights
-from common.files import pickled
-from common.files.disk import tell_once
 from common.files.video import VideoReader
 from common.images import read_image
-from common.runtime import gpu, rendezvous, versions
+from common.runtime import gpu, versions
 from common.training.compiling import can_compile
-from common.zoo import hub
-from moge.nets import pretrained
 from stereo.formats.hdf5 import decode_hdf5
 
-both_readers = pytest.mark.parametrize("reader", [weights, pretrained], ids=["common", "plain"])
 
-
-@pytest.fixture
-def unsafe_torch(monkeypatch):
-    """A process that has not warned yet, on a PyTorch before 2.6."""
-    monkeypatch.setattr(torch, "__version__", TorchVersion("2.4.1"))
-    monkeypatch.setattr(pickled, "_is_quiet", False)
-    monkeypatch.setattr(pickled, "_trusted", [])
-    monkeypatch.setattr(pretrained, "_warned", [])
-
-
-@both_readers
 @pytest.mark.parametrize("module", [b"numpy.core", b"numpy._core"])
-def test_training_files_of_either_numpy_load(reader, module, tmp_path):
+def test_training_files_of_either_numpy_load(module, tmp_path):
     content = {"model": {"w": torch.ones(2)}, "args": argparse.Namespace(lr=1)}
     torch.save(content | {"config": {"score": np.float64(0.5)}}, saved := io.BytesIO())
     with zipfile.ZipFile(saved) as old, zipfile.ZipFile(tmp_path / "w.pt", "w") as new:
         for name in old.namelist():
             new.writestr(name, re.sub(rb"numpy\._?core", module, old.read(name)))
-    found, about = reader.read_weights(tmp_path / "w.pt")
+    found, about = weights.read_weights(tmp_path / "w.pt")
     assert found["w"].tolist() == [1, 1] and about.get("config", about) == {"score": 0.5}
 
 
-@both_readers
-def test_the_format_of_pytorch_1_5_loads_or_converts_as_advised(reader, tmp_path):
+def test_the_format_of_pytorch_1_5_loads_or_converts_as_advised(tmp_path):
     path = tmp_path / "w.pth"
     torch.save({"w": torch.ones(2)}, path, _use_new_zipfile_serialization=False)
     try:
-        found, _ = reader.read_weights(path)
+        found, _ = weights.read_weights(path)
     except ValueError as error:
         assert "format of PyTorch 1.5" in str(error)
         run(*shlex.split(str(error).partition(": python ")[2]), cwd=tmp_path)
-        found, _ = reader.read_weights(tmp_path / "converted.pt")
+        found, _ = weights.read_weights(tmp_path / "converted.pt")
     assert found["w"].tolist() == [1, 1]
     path.write_bytes(b"something else" * 9)
     with pytest.raises(ValueError, match="damaged"):
-        reader.read_weights(path)
+        weights.read_weights(path)
 
 
-@both_readers
-def test_a_local_pickle_gets_one_warning(reader, unsafe_torch, tmp_path, capsys):
-    reader.read_weights(ROOT / "moge" / "small.safetensors")
-    assert capsys.readouterr().out == ""
-    for name in ("a.pt", "b.pt"):
-        torch.save({"w": torch.ones(2)}, tmp_path / name)
-        reader.read_weights(tmp_path / name)
-    assert capsys.readouterr().out.count("CVE-2025-32434") == 1
-
-
-@pytest.mark.expensive
-def test_a_resumed_run_gets_none(unsafe_torch, tmp_path, tmp_path_factory, monkeypatch):
-    system = SYSTEMS["moge"]
-    data = tiny_data(tmp_path_factory, "moge")
-
-    def warnings_of(name, **options):
-        monkeypatch.setattr(pickled, "_is_quiet", False)
-        monkeypatch.setattr(pickled, "_trusted", [])
-        tell_once.cache_clear()
-        words = system.words(data, tmp_path / name, {"workers": 0}, options)
-        return script(*words).count("CVE-2025-32434")
-
-    assert warnings_of("first", max_steps=1) == 0
-    assert warnings_of("second", max_steps=1, init=tmp_path / "first") == 1
-    assert warnings_of("second", max_steps=2, init=tmp_path / "first") == 0
-
-
-@pytest.mark.parametrize("find", [hub.download, pretrained.find_file], ids=["common", "plain"])
-def test_only_published_pickles_are_downloaded(find, unsafe_torch, monkeypatch):
-    downloaded = []
-
-    def download(repository, file, **options):
-        if file == "model.safetensors" and repository != "anybody/safe":
-            raise errors.EntryNotFoundError(file)
-        downloaded.append(f"{repository}/{file}")
-        return file
-
-    monkeypatch.setattr(huggingface_hub, "hf_hub_download", download)
-    for name in ("anybody/pickle", "anybody/safe/weights.ckpt"):
-        with pytest.raises(OSError, match=r"before 2\.6.*upgrade PyTorch"):
-            find(name)
-    find("anybody/safe")
-    find("Ruicheng/moge-vitl")
-    assert downloaded == ["anybody/safe/model.safetensors", "Ruicheng/moge-vitl/model.pt"]
-    assert not pickled.may_download("Ruicheng/moge-vitl", "model.pt", "1a2b3c")
-
-
-@pytest.mark.rule
-def test_the_published_networks_are_those_of_the_readme():
-    table = (ROOT / "README.md").read_text().split("## Published networks")[1].split("\n## ")[0]
-    listed = set(re.findall(r"huggingface\.co/([^)]+)\)", table))
-    assert listed == set(pickled.PUBLISHED) == set(pretrained._PUBLISHED)
+def test_pytorch_before_2_6_loads_no_pickle(tmp_path, monkeypatch):
+    """A program that imports the project is not stopped by the floor."""
+    torch.save({"w": torch.ones(2)}, tmp_path / "w.pt")
+    monkeypatch.setattr(torch, "__version__", TorchVersion("2.5.1"))
+    assert weights.read_weights(ROOT / "moge" / "small.safetensors")[0]
+    with pytest.raises(ValueError, match="CVE-2025-32434"):
+        weights.read_weights(tmp_path / "w.pt")
 
 
 def test_a_truncated_jpeg_is_refused(tmp_path):
@@ -163,27 +97,14 @@ def test_a_library_below_the_floor_is_named(module, monkeypatch):
     assert line.startswith(f"error: {name} {needed} or newer is required, found 1.9.0")
 
 
-def test_compiling_says_what_it_needs(unsafe_torch, monkeypatch):
+def test_compiling_says_what_it_needs(monkeypatch):
     def refuse(**options):
         raise RuntimeError("torch.compile is not supported on Python 3.15+")
 
     lines = []
-    assert not can_compile(lines.append)
-    monkeypatch.setattr(torch, "__version__", TorchVersion("2.14.1"))
     monkeypatch.setattr(torch, "compile", refuse)
     assert not can_compile(lines.append)
-    assert "PyTorch 2.6" in lines[0] and "Python 3.15" in lines[1]
-
-
-def test_gpus_are_told_apart_without_a_uuid(monkeypatch):
-    monkeypatch.setattr(torch.cuda, "get_device_properties", lambda index: SimpleNamespace())
-
-    def name(visible, index):
-        monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
-        monkeypatch.setattr(torch.cuda, "current_device", lambda: index)
-        return rendezvous._name_of_gpu()
-
-    assert name("2,3", 1) == name("3", 0) != name("2", 0)
+    assert "Python 3.15" in lines[0]
 
 
 def test_the_advised_build_fits_the_card():

@@ -23,10 +23,10 @@ def network(tensors: int) -> tuple[nn.Module, nn.Module]:
 
 
 @pytest.mark.parametrize("tensors", [1, 64, 65, 200])
-@pytest.mark.parametrize("skipped", [0.0, 1.0])
+@pytest.mark.parametrize("skipped", [False, True])
 def test_every_tensor_is_averaged_once(tensors, skipped):
     model, ema = network(tensors)
-    share = (1 - torch.tensor(skipped)) * (1 - 0.9)
+    share = torch.tensor(1.0 - skipped) * (1 - 0.9)
     expected = [old + (new - old) * share for old, new in zip(ema, model, strict=True)]
     update_ema(ema, model, 0.9, torch.tensor(skipped))
     assert torch.equal(torch.stack(list(ema)), torch.stack(expected))
@@ -45,7 +45,7 @@ def test_an_update_holds_the_differences_of_few_tensors_at_once(monkeypatch):
 
     model, ema = network(300)
     monkeypatch.setattr(torch, "_foreach_sub", noting)
-    update_ema(ema, model, 0.9, torch.zeros(()))
+    update_ema(ema, model, 0.9, torch.tensor(False))
     assert max(alive) <= 64
 
 

@@ -168,7 +168,7 @@ def loop(cfg, workspace: Workspace, log: Logger, outcome: Outcome, after_step) -
         step = saved["step"]
         position = saved["position"]
     scores = lambda labels, drawn: score(model.weight.item(), labels)
-    shown = (Sheet([]), ["--data", cfg.val.root])
+    shown = (Sheet([]), [["--data", cfg.val.root]])
     validation = Validation(workspace, model, about, sets, last_step, MEASURES, scores, *shown)
     workspace.begin(state(), sets, last_step)
     outcome.origin = workspace.origin

@@ -5,14 +5,19 @@ line and exit code 2.
 import argparse
 import json
 import math
+from importlib import import_module
 
 import pytest
 import yaml
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from runs import ROOT
+from runs import ROOT, script
+from systems import NAMES
 
 from common import config
+from common.command_line import refuse_idle
+from common.options import parse as parsing
+from common.options.values import NULLABLE, Schema
 
 REFERENCE = """\
 # where results go
@@ -45,11 +50,31 @@ def reference(tmp_path):
 
 @pytest.fixture
 def parse(reference):
-    nullable = (*config.NULLABLE, "steps")
-    return lambda *argv: config.parse(argv, "Trains a thing.", reference, ("data",), nullable)
+    schema = Schema(reference, free=("data",), nullable=(*NULLABLE, "steps"))
+    return lambda *words: parsing.parse(list(map(str, words)), "Trains a thing.", schema)
 
 
-def refused(capsys, parse, *argv) -> str:
+def parse_with(defaults, *words):
+    return parsing.parse(list(map(str, words)), "", Schema(defaults))
+
+
+def parse_for(name: str, *words):
+    return import_module(f"{name}.command_line").parse(list(map(str, words)))
+
+
+@pytest.fixture
+def file(tmp_path):
+    """Writes a new config file, and returns the argument that names it."""
+
+    def write(text: str) -> str:
+        path = tmp_path / f"file_{len(list(tmp_path.iterdir()))}.yaml"
+        path.write_text(text)
+        return f"--config={path}"
+
+    return write
+
+
+def refused(parse, *argv) -> str:
     with pytest.raises(ValueError) as error:
         parse(*argv)
     assert "\n" not in str(error.value)
@@ -58,7 +83,7 @@ def refused(capsys, parse, *argv) -> str:
 
 def test_help_prints_every_key_default_and_comment(parse, capsys):
     with pytest.raises(SystemExit) as end:
-        parse("--lr", "3", "--help")
+        parse("--lr", "3", "--help", "all")
     out = capsys.readouterr().out
     assert end.value.code == 0 and "Trains a thing." in out
     for text in (
@@ -112,18 +137,20 @@ def test_strings_stay_as_typed(parse):
     assert parse("--checkpoint", "5000").checkpoint == "5000"
     assert parse("--checkpoint", "none").checkpoint == "none"
     assert parse("--note", "7").note == 7 and parse("--note", "null").note is None
-    assert parse("--workspace", "null").workspace is None and parse("--size", "null").size is None
+    assert parse("--size", "null").size is None and parse("--size", "None").size is None
+    assert parse("--note", "None").note is None and parse("--workspace", "None").workspace == "None"
+    assert "'workspace'" in refused(parse, "--workspace", "null")
     assert parse("--workspace", "a: b: [").workspace == "a: b: ["
 
 
-def test_unknown_key_names_the_nearest(parse, capsys, tmp_path):
-    assert "did you mean 'steps'" in refused(capsys, parse, "--stepz", "3")
-    assert "did you mean 'train.decay'" in refused(capsys, parse, "--decay", "3")
+def test_unknown_key_names_the_nearest(parse, tmp_path):
+    assert "did you mean 'steps'" in refused(parse, "--stepz", "3")
+    assert "did you mean 'train.decay'" in refused(parse, "--decay", "3")
     assert "unknown key 'train.dekay': did you mean 'train.decay'" in refused(
-        capsys, parse, "train.dekay=3"
+        parse, "train.dekay=3"
     )
     (tmp_path / "mine.yaml").write_text("train: {dekay: 1}")
-    line = refused(capsys, parse, "--config", str(tmp_path / "mine.yaml"))
+    line = refused(parse, "--config", str(tmp_path / "mine.yaml"))
     assert "mine.yaml" in line and "'train.dekay'" in line and "'train.decay'" in line
 
 
@@ -135,9 +162,9 @@ def test_unknown_key_names_the_nearest(parse, capsys, tmp_path):
         ["--no-steps"], ["size={a: 1}"],
     ],
 )  # fmt: skip
-def test_wrong_type(parse, capsys, argv):
+def test_wrong_type(parse, argv):
     key = argv[0].removeprefix("--").removeprefix("no-").split("=")[0]
-    line = refused(capsys, parse, *argv)
+    line = refused(parse, *argv)
     assert f"'{key}" in line and "must be" in line
 
 
@@ -146,36 +173,33 @@ def test_wrong_type(parse, capsys, argv):
 )
 def test_a_negative_number_is_refused(option):
     """Some did harm: a negative clip turned the gradient round, and -1 checkpoints kept one."""
-    defaults = ROOT / "pi3" / "configs" / "default.yaml"
     key = option.split("=")[0]
     with pytest.raises(ValueError, match=f"'{key}' must not be negative, but is"):
-        config.parse([option], "", defaults)
-    assert config.parse(["data.num_resolution=-1"], "", defaults).data.num_resolution == -1
+        parse_for("pi3", option)
+    assert parse_for("pi3", "data.num_resolution=-1").data.num_resolution == -1
 
 
 def test_an_empty_step_is_refused():
-    defaults = ROOT / "lbm" / "configs" / "default.yaml"
     with pytest.raises(ValueError, match="accumulation must be at least 1, not 0"):
-        config.parse(["--accumulation", "0"], "", defaults)
-    with pytest.raises(ValueError, match="'batch_size' is empty: set a number"):
-        config.parse(["--batch_size", "null"], "", defaults)
-    defaults = ROOT / "stereo" / "configs" / "default.yaml"
+        parse_for("lbm", "--accumulation", "0")
+    with pytest.raises(ValueError, match="'batch_size' is empty"):
+        parse_for("lbm", "--batch_size", "null")
     with pytest.raises(ValueError, match=r"val\.iters must be at least 1, not 0"):
-        config.parse(["val.iters=0"], "", defaults, counts=["val.iters"])
+        parse_for("stereo", "val.iters=0")
 
 
 @pytest.mark.parametrize(
     ("text", "reason"),
     [
-        ("lr:", "'lr' is empty: set a number, or remove the key"),
+        ("lr:", "'lr' is empty"),
         ("train: {decay: }", "'train.decay' is empty"),
         ("LR: 5e-5", "unknown key 'LR': did you mean 'lr'?"),
         ("train:\n\tdecay: 1", "line 2 begins with a tab: YAML requires spaces"),
     ],
 )
-def test_slips_of_the_pen_are_named(parse, capsys, tmp_path, text, reason):
+def test_slips_of_the_pen_are_named(parse, tmp_path, text, reason):
     (tmp_path / "a.yaml").write_text(text)
-    assert reason in refused(capsys, parse, "--config", str(tmp_path / "a.yaml"))
+    assert reason in refused(parse, "--config", str(tmp_path / "a.yaml"))
 
 
 def test_what_a_web_page_or_a_comment_leaves_does_no_harm(parse, tmp_path):
@@ -184,8 +208,8 @@ def test_what_a_web_page_or_a_comment_leaves_does_no_harm(parse, tmp_path):
     assert (cfg.lr, cfg.train.decay, cfg.data.root) == (5e-5, 2.0, "here")
 
 
-def test_stray_argument(parse, capsys):
-    assert "unexpected argument 'lr'" in refused(capsys, parse, "lr", "3")
+def test_stray_argument(parse):
+    assert "unexpected argument 'lr'" in refused(parse, "lr", "3")
 
 
 def test_file_then_command_line(parse, tmp_path):
@@ -210,9 +234,9 @@ def test_file_then_command_line(parse, tmp_path):
         "size: 3", "size: [a]",
     ],
 )  # fmt: skip
-def test_wrong_type_in_a_file(parse, capsys, tmp_path, text):
+def test_wrong_type_in_a_file(parse, tmp_path, text):
     (tmp_path / "a.yaml").write_text(text)
-    line = refused(capsys, parse, "--config", str(tmp_path / "a.yaml"))
+    line = refused(parse, "--config", str(tmp_path / "a.yaml"))
     assert f"'{text.split(':')[0]}" in line and "must be" in line and "a.yaml" in line
 
 
@@ -248,21 +272,23 @@ def test_a_config_is_found_from_any_folder(parse, tmp_path, monkeypatch):
     """By the name that it has below the project's folder."""
     folder = tmp_path / "project" / "lbm" / "configs"
     folder.mkdir(parents=True)
-    (folder / "default.yaml").write_text("lr: 1.0")
+    (folder / "default.yaml").write_text("lr: 1.0\nworkspace: out")
     (folder / "tiny.yaml").write_text("lr: 2.0")
     monkeypatch.chdir(tmp_path)
     words = ["--config", "lbm/configs/tiny.yaml"]
-    assert config.parse(words, "", folder / "default.yaml").lr == 2
+    assert parse_with(folder / "default.yaml", *words).lr == 2
 
 
 def test_null_for_a_list_that_may_be_empty(parse, tmp_path):
-    (tmp_path / "default.yaml").write_text("sets: []\nsize: [1, 2]")
-    cfg = config.parse(["sets=null", "size=null"], "", tmp_path / "default.yaml")
-    assert cfg == {"sets": [], "size": None}
+    (tmp_path / "default.yaml").write_text("sets: []\nsize: [1, 2]\nworkspace: out")
+    cfg = parse_with(tmp_path / "default.yaml", "sets=null", "size=null")
+    assert (cfg.sets, cfg.size) == ([], None)
 
 
-def test_free_section_is_taken_whole(parse, tmp_path):
-    (tmp_path / "a.yaml").write_text("data:\n  sets: [{name: b, extra: 1}, {name: c}]\n")
+def test_a_free_section_takes_any_key(parse, tmp_path):
+    (tmp_path / "a.yaml").write_text(
+        "replace: [data]\ndata:\n  sets: [{name: b, extra: 1}, {name: c}]\n"
+    )
     cfg = parse("--config", str(tmp_path / "a.yaml"), "data.sets.1.name=d", "--data.new.depth", "3")
     assert cfg.data == {"sets": [{"name": "b", "extra": 1}, {"name": "d"}], "new": {"depth": 3}}
 
@@ -316,15 +342,15 @@ data:
         ("missing.yaml", None, "no such file"),
     ],
 )
-def test_hostile_or_broken_file_is_refused_by_name(parse, capsys, tmp_path, name, text, reason):
+def test_hostile_or_broken_file_is_refused_by_name(parse, tmp_path, name, text, reason):
     marker = tmp_path / "marker"
     if text is not None:
         (tmp_path / name).write_text(text.replace("{marker}", str(marker)))
-    line = refused(capsys, parse, "--config", str(tmp_path / name))
+    line = refused(parse, "--config", str(tmp_path / name))
     assert line.count(name) == 1 + (text is None) and reason in line and not marker.exists()
 
 
-def test_save_reads_back_equal_and_diff_names_changes(parse, tmp_path):
+def test_a_saved_config_reads_back_equal(parse, tmp_path):
     cfg = parse("lr=1e-5", "--note", "'1e-4'", "amp=off")
     assert cfg.note == "1e-4"
     config.save(cfg, tmp_path / "config.yaml")
@@ -336,10 +362,6 @@ def test_save_reads_back_equal_and_diff_names_changes(parse, tmp_path):
     assert yaml.safe_load((tmp_path / "config.yaml").read_text())["data"]["sets"] == [
         {"name": "a", "weight": 1.0}
     ]
-    new = parse("lr=1e-5", "--note", "'1e-4'", "amp=off", "train.decay=1", "size=[1,2]")
-    assert config.diff(cfg, cfg) == []
-    assert config.diff(cfg, new) == ["size: [384, 512] -> [1, 2]", "train.decay: 0.01 -> 1.0"]
-    assert config.diff({"a": None}, {}) == ["a: None -> absent"]
 
 
 @pytest.mark.parametrize(
@@ -392,20 +414,6 @@ def test_an_option_without_meaning_here_is_accepted_and_named(parse, tmp_path, c
     assert capsys.readouterr().out == "ignored options: old_switch\n"
 
 
-def test_settings_of_weights_replace_defaults_alone():
-    defaults = config.Config({"width": 256, "depth": 3, "drop": 0.1})
-    section = config.Config(defaults | {"drop": 0.5})
-    config.adopt(section, defaults, {"width": 64, "drop": 0.0, "unknown": 1})
-    assert section == {"width": 64, "depth": 3, "drop": 0.5}
-
-
-def test_a_typed_option_holds_even_if_it_is_as_in_the_defaults(tmp_path):
-    (tmp_path / "default.yaml").write_text("model: {width: 256, depth: 3}\n")
-    cfg = config.parse(["--model.width", "256"], "", tmp_path / "default.yaml")
-    config.adopt(cfg.model, config.read(tmp_path / "default.yaml").model, {"width": 64, "depth": 2})
-    assert cfg.model == {"width": 256, "depth": 2}
-
-
 @pytest.mark.parametrize("value", ["!!timestamp x", "!!bool x", "!!int ''"])
 def test_a_value_that_does_not_fit_its_tag_is_refused_by_name(value, tmp_path):
     (tmp_path / "tagged.yaml").write_text(f"lr: {value}\n")
@@ -416,15 +424,21 @@ def test_a_value_that_does_not_fit_its_tag_is_refused_by_name(value, tmp_path):
 def test_a_section_for_the_small_network_alone(parse, tmp_path):
     path = tmp_path / "own.yaml"
     path.write_text("steps: 50\nlr: 1\nsmall: {steps: 7, train: {decay: 0.5}}\n")
-    assert parse("--config", str(path)).steps == 50
     reference = tmp_path / "default.yaml"
-    reference.write_text(REFERENCE + "init: null\n")
+    reference.write_text(REFERENCE + "init: null\ninit_section: auto\n")
+    assert parse("--config", str(path)).steps == 50
     cfg = parse("--config", str(path), "--init", "small", "--lr", "3")
     assert (cfg.steps, cfg.train.decay, cfg.lr) == (7, 0.5, 3)
     assert parse("--config", str(path), "--init", "other.pt").steps == 50
     usual = config.flatten(parse(), lists=True).items()
     changed = dict(it for it in config.flatten(cfg, lists=True).items() if it not in usual)
-    assert changed == {"lr": 3.0, "steps": 7, "train.decay": 0.5, "init": "small"}
+    assert changed == {
+        "lr": 3.0,
+        "steps": 7,
+        "train.decay": 0.5,
+        "init": "small",
+        "init_section": "small",
+    }
 
 
 def test_json_configs_are_read_as_json(tmp_path):
@@ -438,3 +452,163 @@ def test_json_configs_are_read_as_json(tmp_path):
     path.write_text('{"lr": 1, "lr": 2}')
     with pytest.raises(ValueError, match=r"config\.json: the key 'lr' appears twice"):
         config.read(path)
+
+
+def test_aliases_cannot_expand_without_limit(parse, file):
+    lines = ["a0: &a0 [x, x, x, x, x, x, x, x, x]"]
+    lines += [f"a{n}: &a{n} [{', '.join([f'*a{n - 1}'] * 9)}]" for n in range(1, 12)]
+    assert "aliases" in refused(parse, file("\n".join(lines)))
+
+
+@pytest.mark.parametrize("word", ["stepz=3", "steps=x", "--config=nowhere.yaml", f"seed={2**64}"])
+def test_a_mistake_ends_train_py_with_one_line_and_code_2(word):
+    (line,) = script("lbm/train.py", word, code=2).splitlines()
+    assert line.startswith("error: ") and word.removeprefix("--config=").split("=")[0] in line
+
+
+# ------------------------------------------------------------------------------ several files
+
+
+def test_later_files_win_and_the_command_line_wins_over_all(parse, file):
+    first, second = file("lr: 1\nsteps: 1\nshift: 1"), file("lr: 2\nsteps: 2")
+    cfg = parse("lr=3", first, second)
+    assert (cfg.lr, cfg.steps, cfg.shift) == (3, 2, 1)
+    assert parse(second, first).steps == parse(first, second, first).steps == 1
+
+
+def test_names_in_a_file_stay_as_written(parse, file):
+    assert parse(file("workspace: 2024_01")).workspace == "2024_01"
+
+
+def changes(before, after) -> dict:
+    old, new = (config.flatten(it, lists=True) for it in (before, after))
+    return {
+        key: new.get(key, "unset") for key in old | new if old.get(key, ...) != new.get(key, ...)
+    }
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "changed"),
+    [
+        ("lbm", "model: {dropout: 0.3}", {"model.dropout": 0.3}),
+        ("lbm", "loss: {visibility: 2}", {"loss.visibility": 2}),
+        ("pi3", "model: {dec_depth: 2}", {"model.dec_depth": 2}),
+        ("stereo", "model: {max_disp: 64}", {"model.max_disp": 64}),
+        ("moge", "model: {dim_proj: 48}", {"model.dim_proj": 48}),
+        ("moge", "optimizer: {eps: 0.5}", {"optimizer.eps": 0.5}),
+        ("mvdiff", "data: {resolution: 64}", {"data.resolution": 64}),
+    ],
+)
+def test_one_nested_key_changes_only_itself(name, text, changed, file):
+    assert changes(parse_for(name), parse_for(name, file(text))) == changed
+
+
+RECIPE = """
+workspace: out
+model: {width: 1, depth: 2}
+optimizer: {type: AdamW, eps: 0.1}
+lr_scheduler: {type: StepLR, gamma: 0.5}
+loss: {synthetic: {points: {weight: 1}, normal: {weight: 2}}, lidar: {points: {weight: 3}}}
+"""
+
+
+@pytest.fixture
+def recipe(tmp_path):
+    """Parses with the sections of RECIPE, which take any key, as moge's do."""
+    (tmp_path / "recipe.yaml").write_text(RECIPE)
+    free = ("model", "optimizer", "lr_scheduler", "loss")
+    return lambda *words: parsing.parse(words, "", Schema(tmp_path / "recipe.yaml", free=free))
+
+
+def test_replace_names_the_sections_that_do_not_merge(recipe, file):
+    text = "model: {width: 5}\noptimizer: {betas: 0.9}\n"
+    merged, replaced = recipe(file(text)), recipe(file(f"{text}replace: [model]"))
+    assert merged.model == {"width": 5, "depth": 2} and replaced.model == {"width": 5}
+    assert replaced.optimizer == merged.optimizer == {"type": "AdamW", "eps": 0.1, "betas": 0.9}
+    assert "replace" not in replaced
+    later = recipe(file(f"{text}replace: [model]"), file("model: {heads: 3}"), "model.size=4")
+    assert later.model == {"width": 5, "heads": 3, "size": 4}
+
+
+@pytest.mark.parametrize("value", ["model", "[workspace]", "[modle]", "true", "[{model: 1}]"])
+def test_replace_takes_only_a_list_of_free_sections(value, recipe, file):
+    assert "'replace'" in refused(recipe, file(f"replace: {value}"))
+
+
+def test_another_type_and_a_whole_recipe_replace(recipe, file):
+    assert recipe(file("optimizer: {type: SGD}")).optimizer == {"type": "SGD"}
+    assert recipe(file("optimizer: {type: AdamW}")).optimizer.eps == 0.1
+    whole = "{model: {width: 5}, optimizer: {type: AdamW}, lr_scheduler: {type: StepLR}, loss: {}}"
+    assert recipe(file(whole)) == yaml.safe_load(whole) | {"workspace": "out"}
+
+
+def test_a_partial_table_of_losses_is_refused(recipe, file):
+    partial = "loss: {synthetic: {points: {weight: 5}}}"
+    assert "synthetic.normal" in refused(recipe, file(partial))
+    assert recipe(file(f"{partial}\nreplace: [loss]")).loss == yaml.safe_load(partial)["loss"]
+    dotted = "loss.synthetic.points.weight"
+    assert changes(recipe(), recipe(file(f"{dotted}: 5"))) == {dotted: 5}
+
+
+def test_with_lora_applies_only_with_lora_and_yields_to_the_user(file):
+    own = file("lr: 0.1\nwith_lora: {lr: 0.2}")
+    assert parse_for("lbm", own).lr == 0.1 and parse_for("lbm", own, "lora=4").lr == 0.2
+    assert parse_for("lbm", own, "lora=4", "lr=0.3").lr == 0.3
+    assert parse_for("lbm", own, file("lr: 0.4\nlora: 4")).lr == 0.4
+
+
+@pytest.mark.parametrize("in_file", [False, True])
+def test_a_value_of_the_user_holds_even_if_it_is_the_default(in_file, parse, file):
+    cfg = parse(file("train: {decay: 1e-2}") if in_file else "train.decay=1e-2")
+    cfg.adopt("train", {"decay": 5.0, "url": "of the weights", "unknown": 1})
+    assert cfg.train == {"decay": 0.01, "url": "of the weights"}
+
+
+# ------------------------------------------------------------------------------ options without effect
+
+
+@pytest.mark.parametrize(
+    "words", ["lora_layers=[a]", "data.replay_from=old", "steps=5 epochs=3", "data.aug_scale=2"]
+)
+def test_a_typed_option_without_effect_is_refused_but_none_of_a_file(words, file):
+    idle = [("data.aug_*", "augmentation is off")]
+    pairs = [word.split("=") for word in words.split()]
+    with pytest.raises(ValueError, match=f"--{pairs[-1][0]} "):
+        refuse_idle(parse_for("lbm", *words.split()), idle)
+    refuse_idle(parse_for("lbm", file("\n".join(map(": ".join, pairs)))), idle)
+
+
+def test_the_same_options_are_accepted_where_they_act():
+    words = "lora=4 lora_layers=[a] data.replay=0.5 data.replay_from=old epochs=3".split()
+    cfg = parse_for("lbm", *words)
+    refuse_idle(cfg, [])
+    assert (cfg.lora_layers, cfg.data.replay_from, cfg.epochs) == (["a"], "old", 3)
+
+
+# ------------------------------------------------------------------------------ the five trainers
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_an_alias_sets_the_option_that_it_names(name):
+    aliases = config.flatten(config.read(ROOT / name / "configs" / "aliases.yaml"))
+    defaults = parse_for(name)
+    checked = 0
+    for alias, key in aliases.items():
+        key = (key or "").removesuffix("?")
+        default = config.find(defaults, key)
+        if type(default) in (int, float) and default > 0:
+            by_alias = parse_for(name, f"{alias}={2 * default}")
+            assert by_alias == parse_for(name, f"{key}={2 * default}") != defaults, alias
+            checked += 1
+    assert checked
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_each_shipped_config_reads_back_equal(name, tmp_path):
+    """As a run's config.yaml, which must repeat the run."""
+    paths = set((ROOT / name / "configs").glob("*.*")) - {ROOT / name / "configs/aliases.yaml"}
+    for path in paths:
+        cfg = parse_for(name, "--config", path)
+        config.save(cfg, tmp_path / "config.yaml")
+        assert changes(cfg, parse_for(name, "--config", tmp_path / "config.yaml")) == {}, path
+    assert len(paths) >= 3
