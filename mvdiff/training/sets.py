@@ -66,7 +66,7 @@ def about_unet(model: UNet, pipeline: Pipeline, sets: RunData, saved: State) -> 
     inference = _choose_settings(pipeline, sets, saved)
     if inference and _is_validated(sets):
         settings.validate_as_trained(cfg, inference, pipeline.workspace.log)
-    sampling = inference or settings.from_config(saved["about"].get("config") or {})
+    sampling = inference or settings.from_config(saved.get("about", {}).get("config") or {})
     unet_config = stored_config(pipeline.unet_config, cfg, frozen) | settings.for_config(sampling)
     others = [frozen.vae, frozen.image_encoder]
     return about_weights(model, unet_config, inference, saved, folder_of, others)

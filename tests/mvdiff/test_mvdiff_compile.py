@@ -7,14 +7,14 @@ import torch
 import torch._functorch.config
 from test_mvdiff_model import inputs, small_unet
 
-from mvdiff.training.compiling import compile_regions
+from mvdiff.training.compiling import speed_up
 
 pytestmark = pytest.mark.torch_from("2.14")  # older compilers lack the settings used here
 
 
 @pytest.fixture(autouse=True)
 def fresh_compiler():
-    """compile_regions changes these settings for the rest of the process."""
+    """speed_up changes these settings for the rest of the process."""
     torch.compiler.reset()
     with (
         torch._dynamo.config.patch(suppress_errors=False),
@@ -39,7 +39,7 @@ def test_inductor_agrees_with_eager_code():
     unet = small_unet(block_out_channels=(16, 32)).train()
     expected = step(unet)
     lines = []
-    compile_regions(SimpleNamespace(model=unet), SimpleNamespace(compile=True), lines.append)
+    speed_up(unet, SimpleNamespace(compile=True), SimpleNamespace(text=lines.append))
     found = step(unet)
     for name, value in expected.items():
         assert (found[name] - value).norm() <= 1e-4 * value.norm() + 1e-6, name

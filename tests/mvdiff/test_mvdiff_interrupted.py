@@ -5,7 +5,7 @@ import shutil
 import pytest
 from test_mvdiff_data import make, write_object
 
-from mvdiff import dataset, plain, train
+from mvdiff import dataset, train
 from mvdiff.readers import list_objects
 from mvdiff.tools import data as tools
 
@@ -78,5 +78,4 @@ def test_hidden_folders_are_no_data(root, tmp_path):
         write_object(folder / ".trash", "eee4", letters=0)
     write_object(root / "aaa", ".aaa5", letters=0)
     assert list(list_objects(root)) == NAMES
-    assert [folder.name for folder in plain.Samples(root, 16).folders] == NAMES
     assert tools.prepare(make(root), tmp_path / "out") == []

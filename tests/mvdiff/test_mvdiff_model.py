@@ -20,6 +20,7 @@ from mvdiff.nets.diffusion import Diffusion
 from mvdiff.nets.vae import AutoencoderKL
 from mvdiff.tools import make_tiny
 from mvdiff.training.noise import draw, draw_step
+from mvdiff.training.pipeline import Pipeline
 
 VIEWS = 2
 SMALL = {"block_out_channels": (16, 32, 32, 32), "layers_per_block": 1, "norm_num_groups": 8}
@@ -98,15 +99,20 @@ def test_replaced_layers_take_effect():
     assert (unet(**inputs())["prediction"] - before).abs().max() > 0.1
 
 
+def built(cfg) -> tuple[UNet, Pipeline]:
+    """The networks of a new run."""
+    log = SimpleNamespace(text=print)
+    pipeline = Pipeline(SimpleNamespace(cfg=cfg, folder=ROOT / "unused", origin=None, log=log), {})
+    return train.build_model(cfg, {}, pipeline, log), pipeline
+
+
 @pytest.mark.parametrize("widths", ["32,64,64", "32,64"])
 def test_a_unet_under_2_million_parameters_by_the_training_config(widths, tmp_path):
     """Number and widths of the levels are options of the training."""
     words = ["--config", str(ROOT / "mvdiff/configs/tiny.yaml")]
     words += ["--init", str(ROOT / "mvdiff/tiny"), "--model.block_out_channels", widths]
-    cfg = train.parse(words)
-    roots = train.weights_folders(cfg)
-    config = weights.build_unet_config(cfg, roots, weights.load_frozen(roots))
-    unet = train.build_unet(config, cfg, roots, log=None)
+    unet, pipeline = built(train.parse(words))
+    config = pipeline.unet_config
     assert sum(p.numel() for p in unet.parameters()) < 2e6
     attention = ["CrossAttnDownBlockMV2D"] * 2 + ["DownBlock2D"]
     assert config["down_block_types"] == attention[: len(widths.split(","))]
@@ -303,10 +309,8 @@ def test_torch_files_with_older_names_are_read(tmp_path, half):
 @pytest.mark.expensive
 def test_a_training_may_start_from_the_small_network():
     cfg = train.parse(["--init=small", "--model.cd_attention_mid=true", "--data.pred_type=joint"])
-    roots = train.weights_folders(cfg)
-    frozen = weights.load_frozen(roots, cfg.prediction_type)
-    log = SimpleNamespace(text=print)
-    unet = train.build_unet(train.build_unet_config(cfg, roots, frozen), cfg, roots, log)
+    unet, pipeline = built(cfg)
+    frozen = pipeline.frozen
     small, parts = weights.load_model("small")
     assert same(unet, small) and same(frozen, parts)
     assert frozen.diffusion.prediction_type == parts.diffusion.prediction_type == "v_prediction"

@@ -12,7 +12,6 @@ from runs import ROOT, difference, script
 from safetensors.torch import load, load_file, save_file
 from systems import SYSTEMS, tiny_data
 
-from common.config import read as read_config
 from common.images import read_image
 from common.zoo import hub
 from mvdiff import weights
@@ -54,14 +53,16 @@ def test_the_named_file_is_used_and_a_resume_keeps_it(part, train, tmp_path):
     named = write_part(tmp_path / "models/mine", part, 1.1, "model.fp16.safetensors")
     train()
     output = train(f"parts.{part}={named}", "max_steps=2", code=2)
-    assert f"started without parts.{part}, and cannot switch" in output
+    assert f"--parts.{part}" in output.splitlines()[-1]
     train(f"parts.{part}={named}", "checkpoint=none")
     assert factor_of(run, part) == 1.1 and factor_of(run / "earlier_1", part) == 1
     assert len(list((run / "pipeline" / part).glob("*.safetensors"))) == 1
 
     other = tmp_path / "models" / part
-    assert "cannot switch" in train(f"parts.{part}={other}", "max_steps=2", code=2)
-    train("max_steps=2")
+    for more in ([f"parts.{part}={other}"], []):
+        assert f"--parts.{part} {named}" in train(*more, "max_steps=2", code=2)
+    shutil.rmtree(named.parent)
+    train(f"parts.{part}={named}", "max_steps=2")
     assert factor_of(run, part) == 1.1
 
     script("mvdiff/tools/convert.py", "-i", run, "-o", tmp_path / "shared")
@@ -132,15 +133,15 @@ def test_a_replaced_standard_file_survives_resumes(train, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_run_that_continues_another_says_that_it_keeps_its_parts(train, tmp_path):
+def test_a_run_that_continues_another_keeps_its_parts(train, tmp_path):
     first, run = tmp_path / "first", tmp_path / "run"
-    train(f"workspace={first}")
-    other = write_part(tmp_path / "other", "vae", 1.1).parent
-    for steps in (2, 3):
-        output = train(f"checkpoint={first}", f"parts.vae={other}", f"max_steps={steps}")
-        assert "WARNING: parts.vae" in output and "config changed: parts" not in output
-        assert f"resumed at step {steps - 1}" in output and not (run / "earlier_1").exists()
-        assert read_config(run / "config.yaml").parts.vae is None and factor_of(run, "vae") == 1
+    named, other = (write_part(tmp_path / str(it), "vae", it).parent for it in (0.9, 1.1))
+    train(f"workspace={first}", f"parts.vae={named}")
+    shutil.rmtree(named)
+    words = f"checkpoint={first}", "max_steps=2"
+    assert f"--parts.vae {named}" in train(*words, f"parts.vae={other}", code=2)
+    assert "resumed at step 1" in train(*words, f"parts.vae={named}")
+    assert factor_of(run, "vae") == 0.9 and not (run / "earlier_1").exists()
 
 
 @pytest.fixture
@@ -167,14 +168,11 @@ def repository(tmp_path, monkeypatch) -> Path:
 
 
 @pytest.mark.expensive
-def test_a_file_of_a_repository_may_be_named_and_then_replaced_by_a_copy(
-    repository, train, tmp_path
-):
+def test_a_file_of_a_repository_may_be_named(repository, train, tmp_path):
     train("parts.vae=owner/vae/ema.safetensors")
     assert factor_of(tmp_path / "run", "vae") == 1.1
-    assert "cannot switch" in train(f"parts.vae={repository}", "max_steps=2", code=2)
-    output = train(f"parts.vae={repository / 'ema.safetensors'}", "max_steps=2")
-    assert "resumed at step 1" in output and "WARNING: parts.vae" not in output
+    assert "--parts.vae" in train(f"parts.vae={repository}", "max_steps=2", code=2)
+    assert "resumed at step 1" in train("parts.vae=owner/vae/ema.safetensors", "max_steps=2")
     assert factor_of(tmp_path / "run", "vae") == 1.1
 
 

@@ -1,6 +1,7 @@
 """mvdiff's weights carry how they are to be sampled, and warn of what was never trained."""
 
 import json
+import shlex
 import shutil
 
 import numpy as np
@@ -12,7 +13,7 @@ from runs import ROOT, generated, log_of, metrics, script
 from test_mvdiff_train import small
 
 from common.weights import read_weights
-from mvdiff import infer, plain, weights
+from mvdiff import infer, weights
 from mvdiff.model import UNet
 
 pytestmark = pytest.mark.expensive
@@ -70,11 +71,9 @@ def test_a_run_stores_what_it_trained_and_validated(coloured, tmp_path):
         assert weights.load_model(coloured, tmp_path / name).inference_settings == expected
 
 
-@repetition  # of test_as_reported.py: eval.py gives the table's scores
-def test_eval_gives_the_score_of_the_validation(coloured, tmp_path):
-    words = ["--checkpoint", coloured, "--data", coloured.with_name("data"), "--no_check"]
-    words += ["--num_validation_samples", 1, "--out", tmp_path / "scores.json"]
-    output = script("mvdiff/eval.py", *words)
+def test_the_printed_command_gives_the_score_of_the_validation(coloured, tmp_path):
+    (line,) = [line for line in log_of(coloured).splitlines() if line.startswith("Evaluate:")]
+    output = script(*shlex.split(line)[2:], "--out", tmp_path / "scores.json")
     assert "settings: steps 3, guidance 1, eta 0.5," in output and "WARNING" not in output
     scores = json.loads((tmp_path / "scores.json").read_text())
     assert list(scores) == ["guidance 1"]
@@ -152,17 +151,16 @@ def test_validation_keeps_to_what_is_trained_unless_told_otherwise(renders, tmp_
     options |= {"ema": "false"}
     words = without(small(renders, tmp_path / "a", **options), "val.steps")
     output = script(*words)
-    (note,) = [line for line in log_of(tmp_path / "a").splitlines() if "eval.py repro" in line]
-    assert "val.steps is 1" in output and "--steps" not in note
+    (note,) = [line for line in log_of(tmp_path / "a").splitlines() if "Evaluate:" in line]
+    assert "val.steps is 1" in output and "--steps 1 " in note
     assert sampling(tmp_path / "a") == sampling(tmp_path / "a" / "pipeline") == (1, 2)
 
     output = script(*small(renders, tmp_path / "b", seed=3, **options))
     assert "WARNING: validation uses steps 2: the weights were trained to sample in 1" in output
-    assert "--num_validation_samples 1 --steps 2 --seed 3" in log_of(tmp_path / "b")
+    assert "--num_validation_samples 1 --steps 2 " in output and "--seed 3 " in output
 
 
-@repetition  # of test_released_programs.py: a resumed run keeps its settings
-def test_a_run_of_an_earlier_version_keeps_its_defaults(renders, tmp_path, monkeypatch):
+def test_a_run_that_stored_no_settings_keeps_the_defaults(renders, tmp_path, monkeypatch):
     options = {"val__objects": 1, "val__guidance": "[1.0,2.0]", "validate_every": 2}
     words = small(renders, tmp_path / "run", ema="false", **options)
     with monkeypatch.context() as earlier:
@@ -193,19 +191,12 @@ def test_the_attributes_of_a_unet_and_its_settings_are_one():
     assert not np.array_equal(model.infer(IMAGE)["color"], two)
 
 
-@repetition  # of test_lbm_weights.py: plain.py keeps the settings
-def test_plain_keeps_the_settings_and_its_weights_convert_for_the_official_code(renders, tmp_path):
-    options = {"val__objects": 1, "validate_every": 1, "steps": 1, "model__num_views": 6}
-    script(*small(renders, tmp_path / "run", ema="false", **options))
-    words = ["--tiny", "--init", tmp_path / "run" / "pipeline", "--steps", 1, "--batch_size", 1]
-    script(plain.__file__, renders, tmp_path / "plain", *words)
-    assert sampling(tmp_path / "plain") == (2, 2)
-
-    output = script("mvdiff/tools/convert.py", "-i", tmp_path / "plain", "-o", tmp_path / "out")
-    assert "use num_inference_steps=2, guidance_scale=2, images of 64 x 64, crop_size=35" in output
+def test_an_export_names_the_settings_for_the_official_code(tmp_path):
+    output = script("mvdiff/tools/convert.py", "-i", "small", "-o", tmp_path / "out")
+    assert "use num_inference_steps=5, guidance_scale=1, images of 64 x 64, crop_size=35" in output
     config = weights.read_config(tmp_path / "out", "unet")
     assert config["down_block_types"] == ["CrossAttnDownBlockMV2D"] * 2 + ["DownBlock2D"]
     assert config["up_block_types"] == ["UpBlock2D"] + ["CrossAttnUpBlockMV2D"] * 2
     assert config["class_embed_type"] == "projection" and "attention" not in config
     assert len(weights.read_config(tmp_path / "out", "vae")["down_block_types"]) == 4
-    assert sampling(tmp_path / "out") == (2, 2)
+    assert sampling(tmp_path / "out") == (5, 1)

@@ -12,10 +12,11 @@ import torch
 import yaml
 from PIL import Image
 from runs import ROOT, call, generated, log_of, metrics, once, run
+from test_mvdiff_model import built
 
 from common import dist, optim
 from common.log import Logger
-from common.state import new_state
+from common.skips import Skips
 from mvdiff import eval as evaluation
 from mvdiff import infer, train, weights
 from mvdiff.loss import total_loss
@@ -214,8 +215,9 @@ def test_the_users_document_in_debug_mode(tmp_path):
     (tmp_path / "user.yaml").write_text(yaml.safe_dump(keys))
     rules = ROOT / "mvdiff" / "configs" / "variation.yaml"
     words = ["mvdiff/train.py", "--config", rules, "--config_path", tmp_path / "user.yaml"]
-    output = run(*words, "log_every=1", "--prediction_type=v_prediction", "--debug_distributed")
-    assert "batch size 4 samples" in output and sorted(metrics(tmp_path / "run")) == [1, 2, 3, 4, 5]
+    run(*words, "log_every=1", "--prediction_type=v_prediction", "--debug_distributed")
+    assert "each of 4 samples" in log_of(tmp_path / "run")
+    assert sorted(metrics(tmp_path / "run")) == [1, 2, 3, 4, 5]
     assert not (tmp_path / "run" / "checkpoint" / "00000005_ema.pt").exists()
     schedule = weights.read_config(tmp_path / "run", "scheduler")
     assert schedule["prediction_type"] == "v_prediction"
@@ -273,7 +275,7 @@ def test_an_official_wonder3d_file_is_read(tmp_path):
     assert (cfg.steps, cfg.batch_size, cfg.accumulation, cfg.amp) == (30000, 32, 2, "fp16")
     assert (cfg.val.eta, cfg.val.first, cfg.trainable_modules) == (0.5, True, ["joint_mid"])
     assert (cfg.workspace, cfg.keep_last) == ("outputs/mix", 20)
-    assert not cfg.last_given("data.pred_type")  # so a run infers it: see test_other_trainers.py
+    assert cfg.data.pred_type == "joint"  # which cross-domain attention needs
 
 
 def test_the_config_of_a_run_of_version_8b84466_is_read(tmp_path):
@@ -307,7 +309,7 @@ def settings(*words):
     few = ["--config", str(ROOT / "mvdiff/configs/tiny.yaml"), "--resolution=32", "--num_views=2"]
     few.append("--model.block_out_channels=16,16,16")
     cfg = train.parse([*few, f"--init={TINY}", *words])
-    return cfg, weights.load_frozen(train.weights_folders(cfg), cfg.prediction_type)
+    return cfg, weights.load_frozen(weights.weights_folders(cfg), cfg.prediction_type)
 
 
 def encoded_batch(frozen) -> dict[str, torch.Tensor]:
@@ -326,6 +328,18 @@ def encoded_batch(frozen) -> dict[str, torch.Tensor]:
     }
 
 
+def stepper(cfg, frozen):
+    """A UNet, its average and optimizer, and make_step(step) for a run of four steps."""
+    unet, _ = built(cfg)
+    ema, optimizer, log = optim.make_ema(unet), train.build_optimizer(unet, cfg), Logger("unused")
+    parts = [optimizer], torch.amp.GradScaler("cpu", enabled=False), Skips(None, log)
+
+    def make_step(step):
+        train.train_step(unet, [encoded_batch(frozen)], *parts, step, 4, cfg, log, ema, frozen)
+
+    return unet, ema, optimizer, make_step
+
+
 def test_the_target_has_the_offset_of_the_noise_and_not_the_perturbation():
     words = ("--prediction_type=epsilon", "--noise_offset=0.1", "--input_perturbation=0.5")
     cfg, frozen = settings(*words, "--no-use_classifier_free_guidance")
@@ -342,7 +356,7 @@ def test_the_target_has_the_offset_of_the_noise_and_not_the_perturbation():
 
 
 @pytest.mark.expensive
-def test_rates_and_averages_of_the_first_steps(tmp_path):
+def test_rates_and_averages_of_the_first_steps():
     """The first update has rate 0 and copies the weights; the averages follow by (1 + n) / (10 +
     n). Rates fall to 1e-7, also where they count for each object of a step.
     """
@@ -350,21 +364,18 @@ def test_rates_and_averages_of_the_first_steps(tmp_path):
     cfg, frozen = settings(*words)
     lr = 2 * cfg.lr
     torch.manual_seed(0)
-    roots = train.weights_folders(cfg)
-    unet = train.build_unet(train.build_unet_config(cfg, roots, frozen), cfg, roots, log=None)
-    optimizer = train.build_optimizer(unet, cfg, objects=2)
-    state = new_state(cfg, unet, optimizer, Logger(tmp_path), optim.make_ema(unet))
-    averages = [p.clone() for p in state.ema.parameters()]
+    unet, ema, optimizer, make_step = stepper(cfg, frozen)
+    averages = [p.clone() for p in ema.parameters()]
     rates = (0, lr / 2, lr, (lr + 1e-7) / 2)
     for step, (decay, rate) in enumerate(zip((0, 2 / 11, 3 / 12, 4 / 13), rates, strict=True)):
         before = [p.detach().clone() for p in unet.parameters()]
-        train.train_step(unet, [encoded_batch(frozen)], state, frozen, cfg, step, 4)
+        make_step(step)
         assert [group["lr"] for group in optimizer.param_groups] == pytest.approx([rate, 10 * rate])
         moved = [not torch.equal(a, b) for a, b in zip(before, unet.parameters(), strict=True)]
         assert any(moved) == (step > 0)
         pairs = zip(averages, unet.parameters(), strict=True)
         averages = [decay * average + (1 - decay) * p.detach() for average, p in pairs]
-        torch.testing.assert_close(list(state.ema.parameters()), averages, atol=1e-6, rtol=1e-4)
+        torch.testing.assert_close(list(ema.parameters()), averages, atol=1e-6, rtol=1e-4)
 
 
 @pytest.mark.expensive
@@ -378,14 +389,11 @@ def test_a_fresh_network_errs_by_the_noises_power(trained):
 def test_in_16_bit_with_checkpointing_and_a_frozen_trunk():
     """The step that a GPU runs, on a CPU."""
     cfg, frozen = settings("--amp=bf16", "--checkpointing=true", "--trainable_modules=joint_mid")
-    roots = train.weights_folders(cfg)
-    unet = train.build_unet(train.build_unet_config(cfg, roots, frozen), cfg, roots, log=None)
-    optimizer = train.build_optimizer(unet, cfg, 2)
-    state = new_state(cfg, unet, optimizer, Logger("unused"), optim.make_ema(unet))
+    unet, _, _, make_step = stepper(cfg, frozen)
     before = {name: p.detach().clone() for name, p in unet.named_parameters()}
-    frozen.cast(state.dtype)
+    frozen.cast(torch.bfloat16)
     for step in (1, 2, 3):
-        train.train_step(unet, [encoded_batch(frozen)], state, frozen, cfg, step, 4)
+        make_step(step)
     for name, parameter in unet.named_parameters():
         moved = not torch.equal(parameter, before[name])
         assert parameter.isfinite().all() and (not moved or "joint_mid" in name)
@@ -400,8 +408,16 @@ def test_in_16_bit_with_checkpointing_and_a_frozen_trunk():
     [
         ("--learning_rat 1", "did you mean"),
         ("--batch_size many", "'batch_size' must be of type int"),
-        ("--timestep_sharing view", "noise.timestep_sharing is 'view', it must be one of group"),
-        ("--lr_scheduler cos", "lr_scheduler is 'cos', it must be one of constant"),
+        ("--timestep_sharing view", "noise.timestep_sharing must be one of group"),
+        ("--lr_scheduler cos", "lr_scheduler must be one of constant"),
+        ("--data.crop centre", "data.crop must be one of center"),
+        ("--data.augment null", "data.augment"),
+        (f"--seed {2**64}", "seed"),
+        ("--encoder_lr 1e-5", "encoder_lr"),
+        ("--lr_scheduler constant", "--warmup_steps has no effect"),
+        ("--trainable_modules joint_mid --camera_lr 3", "--camera_lr has no effect"),
+        ("--ema false --ema_decay 0.5", "--ema_decay has no effect"),
+        ("--val.objects 1 --val.select_by ssim", "val.select_by"),
         ("--bg_color mauve", "background 'mauve' is not white"),
         ("--pred_type mix", "set data.pred_type to joint (now mix)"),
         ("--condition_view front_left", "'front_left' is not one of the views"),
@@ -411,7 +427,7 @@ def test_in_16_bit_with_checkpointing_and_a_frozen_trunk():
         ("--init null", "no weights for unet: pass --init with"),
         ("--data.root no/such/data", "no/such/data: no such folder of renderings"),
         ("--val.pictures mvdiff/tiny/vae", "mvdiff/tiny/vae: no images found ("),
-        ("--checkpoint 77", "00000077.pt is missing"),
+        ("--checkpoint 77", "00000077.pt"),
         (
             "--noise.one_step true --prediction_type epsilon",
             "unless prediction_type is v_prediction",
@@ -493,3 +509,31 @@ def test_shipped_configs_are_those_of_the_recipes():
     assert two.model.cd_attention_mid and two.init == f"{one.workspace}/checkpoint/latest.pt"
     rules = other.noise
     assert (rules.timestep_sharing, rules.drop_rule, rules.cond_latent) == ("row", "both", "sample")
+
+
+@pytest.mark.parametrize("init, lr", [("official", 2e-4), ("small", 1e-3), ("base", 1e-3)])
+def test_lora_gets_a_rate_of_its_own(init, lr):
+    words = ["--config", str(ROOT / "mvdiff/configs/own.yaml"), "--init", init, "--lora", "4"]
+    assert train.parse(words).lr == lr
+    assert train.parse([*words, "--lr", "3e-5"]).lr == 3e-5
+
+
+def test_a_value_in_a_file_of_the_user_acts_like_a_typed_one(tmp_path):
+    """It merges with its section, and wins over the initial weights, although it is the default."""
+    source = weights.read_config(weights.TINY, "unet") | {"num_views": 4}
+    shutil.copytree(TINY, tmp_path / "init")
+    weights.write_json(tmp_path / "init/unet/config.json", source)
+    (tmp_path / "mine.yaml").write_text("model: {num_views: 6}")
+    words = ["--config", str(ROOT / "mvdiff/configs/joint.yaml"), f"init={tmp_path / 'init'}"]
+    models = []
+    for more in ([], ["--config", str(tmp_path / "mine.yaml")], ["model.num_views=6"]):
+        cfg = train.parse([*words, *more])
+        train.complete(cfg)
+        models.append(cfg.model)
+    assert [it.num_views for it in models] == [4, 6, 6] and models[1] == models[2]
+
+
+def test_held_out_objects_are_not_trained_on(renders, tmp_path, refused):
+    words = small(renders, tmp_path / "run", val__root=renders, val__objects=1)[1:]
+    assert str(renders) in refused(train.main, *words)
+    assert not (tmp_path / "run").exists()
