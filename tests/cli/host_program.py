@@ -215,8 +215,8 @@ def twice(words: list[str], folder: str, way: str) -> None:
 
 def keeps_its_own_start(words: list[str], folder: str) -> None:
     torch.backends.cudnn.benchmark = True
-    dist.start(deterministic=True)
-    assert torch.are_deterministic_algorithms_enabled() and threading.active_count() == 2
+    torch.use_deterministic_algorithms(True, warn_only=True)
+    dist.start()
     assert "PYTORCH_CUDA_ALLOC_CONF" in os.environ and not maps_large_blocks()
     with unchanged():
         call(words, Path(folder))

@@ -1,10 +1,8 @@
-"""Following the advice of an error, or an example at the top of a file, works."""
+"""Following the advice of an error works."""
 
 import json
 import re
 import shutil
-import sys
-from importlib import import_module
 from pathlib import Path
 
 import numpy as np
@@ -21,19 +19,8 @@ from common.sets.scenes import WAI
 from common.weights import fit_weights
 from lbm.dataset import open_data, training_data
 from lbm.readers import list_sequences
-from moge import plain
 from moge.readers import read_index
 from mvdiff.readers import list_objects
-
-
-@pytest.mark.parametrize("name", ["lbm", "stereo", "moge", "pi3", "mvdiff"])
-def test_the_inference_example_of_a_plain_trainer_is_accepted(name, monkeypatch):
-    text = import_module(f"{name}.plain").__doc__
-    (example,) = re.findall(rf"(?m)^python ({name}/infer\.py(?: \S+)*)", text)
-    monkeypatch.setattr(sys, "argv", example.split())
-    infer = import_module(f"{name}.infer")
-    parse = getattr(infer, "parse_arguments", None) or infer._parse_arguments
-    assert parse().checkpoint == "OUT"
 
 
 def error_of(function, *arguments) -> str:
@@ -64,7 +51,6 @@ def frames(tmp_path) -> Path:
 
 
 def test_moge_names_convert_for_colour_and_depth_frames(frames):
-    assert "convert" in error_of(plain.Samples, frames, (16, 16))
     assert "data.py convert" in script("moge/tools/data.py", "index", frames, code=2)
     out = convert_as_advised(error_of(read_index, frames), frames)
     assert len(read_index(out)) == 2

@@ -7,12 +7,12 @@ import pytest
 from runs import ROOT, checkpoint, difference, metrics, script
 from systems import NAMES, SYSTEMS, tiny_data
 
-from common import config, data
+from common import config, stop
 
 
 def parse(name: str, words: str):
     own = ["--config", f"{name}/configs/own.yaml", "--init", "small"]
-    return import_module(f"{name}.train").parse(own + words.split())
+    return import_module(f"{name}.command_line").parse(own + words.split())
 
 
 # What the shared options stand for, given the folder D that `synth` has written
@@ -36,12 +36,12 @@ def test_shared_options_become_the_folders_keys(name, tmp_path_factory):
     expected = dict(word.split("=") for word in OWN_KEYS[name].format(D=folder).split())
     assert {key: str(config.find(cfg, key)) for key in expected} == expected and cfg.steps == 300
     cfg = parse(name, "--data mine.py:Train --val mine.py:Val --overfit")
-    assert config.find(cfg, VAL_KEYS[name]) == "mine.py:Val" and data.overfits(cfg)
+    assert config.find(cfg, VAL_KEYS[name]) == "mine.py:Val" and cfg.overfit
 
 
 def test_lbm_finds_the_held_out_videos_unless_a_config_has_none(tmp_path, tmp_path_factory):
     folder = tiny_data(tmp_path_factory, "lbm")
-    parse = import_module("lbm.train").parse
+    parse = import_module("lbm.command_line").parse
     cfg = parse([f"data.root={folder}/movi_f"])
     assert cfg.val.root == f"{folder}/tapvid_davis.pkl"
     cfg.val.root = None
@@ -55,7 +55,9 @@ def test_lbm_finds_the_held_out_videos_unless_a_config_has_none(tmp_path, tmp_pa
 )
 def test_a_mixture_names_the_key_to_use(name, recipe, key):
     with pytest.raises(ValueError, match=key):
-        import_module(f"{name}.train").parse(["--config", f"{name}/configs/{recipe}", "data=mine"])
+        import_module(f"{name}.command_line").parse(
+            ["--config", f"{name}/configs/{recipe}", "data=mine"]
+        )
 
 
 @pytest.mark.parametrize("name", NAMES)
@@ -79,10 +81,10 @@ def test_patterns_may_begin_with_a_star():
 
 @pytest.fixture
 def train(tmp_path, tmp_path_factory):
-    def command(name: str, words: str, run: str = "run") -> str:
+    def command(name: str, words: str, run: str = "run", code: int = 0) -> str:
         options = {"workers": 0, "accumulation": 1, "vis_every": 0}
         first = SYSTEMS[name].words(tiny_data(tmp_path_factory, name), tmp_path / run, options)
-        return script(*first, *words.split())
+        return script(*first, *words.split(), code=code)
 
     return command
 
@@ -90,14 +92,14 @@ def train(tmp_path, tmp_path_factory):
 @pytest.mark.expensive
 def test_overfit_repeats_the_first_step_and_resumes_exactly(train, tmp_path, monkeypatch):
     seen = []
-    next_step = data.Batches.__next__
+    next_step = stop.Stop.next
 
-    def noting(batches):
-        (batch,) = next_step(batches)
+    def noting(*arguments):
+        (batch,) = next_step(*arguments)
         seen.append(batch["position"].tolist())
         return [batch]
 
-    monkeypatch.setattr(data.Batches, "__next__", noting)
+    monkeypatch.setattr(stop.Stop, "next", noting)
     train("moge", "--overfit --steps 2", "whole")
     train("moge", "--overfit --steps 2 --max_steps 1")
     train("moge", "--overfit --steps 2")
@@ -108,21 +110,20 @@ def test_overfit_repeats_the_first_step_and_resumes_exactly(train, tmp_path, mon
 @pytest.mark.expensive
 def test_a_run_in_epochs_resumes_in_steps(train, tmp_path):
     train("pi3", "epochs=1 iters_per_epoch=2 max_steps=1")
-    assert "resume: " in train("pi3", "--steps 2")
+    assert "resumed at step 1" in train("pi3", "epochs=1 iters_per_epoch=2 --steps 2")
     assert list(metrics(tmp_path / "run")) == [1, 2]
 
 
 @pytest.mark.expensive
 @pytest.mark.parametrize(
-    "name, words, warning",
+    "name, words, option",
     [
-        ("pi3", "--freeze_encoder --encoder_lr 1e-5", "encoder_lr has no effect"),
-        ("lbm", "--backbone_lr 1e-5", "backbone_lr is a multiplier"),
-        ("mvdiff", "--epochs 1", "epochs has no effect"),
+        ("pi3", "--freeze_encoder --encoder_lr 1e-5", "encoder_lr"),
+        ("mvdiff", "--epochs 1", "epochs"),
     ],
 )
-def test_an_option_that_misleads_gets_a_warning(name, words, warning, train):
-    assert warning in train(name, f"{words} max_steps=1")
+def test_an_option_without_an_effect_is_refused(name, words, option, train):
+    assert option in train(name, f"{words} max_steps=1", code=2).splitlines()[-1]
 
 
 @pytest.mark.expensive
@@ -134,7 +135,8 @@ def test_mvdiff_resumes_without_its_init(train, tmp_path):
 
 
 @pytest.mark.expensive
-def test_a_moved_run_is_pointed_out(train, tmp_path):
+def test_a_moved_run_resumes_from_its_config(train, tmp_path):
     train("pi3", "max_steps=1")
     moved = (tmp_path / "run").rename(tmp_path / "moved")
-    assert f"add --workspace {moved}" in script("pi3/train.py", "--config", moved / "config.yaml")
+    words = ["--config", moved / "config.yaml", "--workspace", moved, "max_steps=2"]
+    assert "resumed at step 1" in script("pi3/train.py", *words)

@@ -61,7 +61,7 @@ def losses(workspace) -> list[float]:
 
 
 @pytest.mark.expensive
-@each("moge", "mvdiff", repeated=())
+@each("moge", "mvdiff")
 def test_main_of_train(training, tmp_path):
     words = training({"deterministic": "true", "allow_tf32": "false"})
     host("gives_back", words, tmp_path, [f"main {ending}" for ending in ENDINGS])
@@ -137,7 +137,7 @@ def test_a_script_that_python_has_started_sets_malloc(name, way, tmp_path, tmp_p
     assert platform.libc_ver()[0] == "glibc", "needs glibc"  # see machine.missing_tool
     trainer = Edited(name, tmp_path, tmp_path_factory)
     code = "from host_program import maps_large_blocks; sys.exit(10 + maps_large_blocks())"
-    trainer.after("device = dist.start(", code)
+    trainer.after("device = dist.local_device(", code)
     file, *options = trainer.words("run")
     words = [file] if way == "file" else ["-m", "lbm.train"]
     env = runs.ENV | {"PYTHONPATH": str(runs.ROOT / "tests" / "cli")}

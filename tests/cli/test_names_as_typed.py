@@ -2,13 +2,13 @@
 
 import importlib
 import json
+from dataclasses import replace
 
 import pytest
 from runs import ROOT, script
 
 from common import config
-from common.resume import decision
-from common.resume.record import Record
+from common.options import parse as parsing
 
 COMMON = "workspace checkpoint init remote_cache data.replay_from val.keep"
 OPTIONS = {
@@ -26,12 +26,15 @@ OPTIONS = {
 PLAIN = ["2024_01", "2024-01-05", "1.10", "0041", "12:30", "yes"]  # valid in a file without quotes
 
 
+def schema_of(system: str):
+    """Before a trainer translates its options, which would look at the disk."""
+    schema = importlib.import_module(f"{system}.command_line").SCHEMA
+    return replace(schema, translate=lambda _: None)
+
+
 def parse(system: str, *words) -> config.Config:
-    """With the shared options, but before a trainer fills in any."""
-    train = importlib.import_module(f"{system}.train")
-    free = getattr(train, "FREE", ())
     words = ["--config", str(ROOT / system / "configs" / "tiny.yaml"), *map(str, words)]
-    return config.parse(words, "", train.DEFAULTS, free, shared=train.SHARED)
+    return parsing.parse(words, "", schema_of(system))
 
 
 @pytest.mark.parametrize("system", OPTIONS)
@@ -86,26 +89,28 @@ def test_words_with_a_meaning():
 
 def test_options_that_a_user_adds_keep_their_types(tmp_path):
     """Though they are called like a path of one of the trainers."""
-    train = importlib.import_module("moge.train")
-    defaults = config.read(train.DEFAULTS)
+    defaults = config.read(schema_of("moge").defaults)
     defaults.data |= {"cache": False, "scale_list": None}
     defaults.data.noise = config.Config({"camera": False, "depth": None, "exclude": None})
-    config.save(defaults, tmp_path / "default.yaml")
+    schema = replace(schema_of("moge"), defaults=tmp_path / "default.yaml")
+    config.save(defaults, schema.defaults)
     values = {"cache": True, "scale_list": [1, 2], "noise.camera": True, "noise.depth": 0.5}
     values = {f"data.{key}": value for key, value in (values | {"noise.exclude": 255}).items()}
     typed = [f"{key}={str(value).lower()}" for key, value in values.items()]
     (tmp_path / "own.yaml").write_text("\n".join(typed).replace("=", ": "))
     (tmp_path / "own.json").write_text(json.dumps(values | {"data.cache": 1}))
     for words in (typed, *(["--config", f"{tmp_path}/own.{it}"] for it in ("yaml", "json"))):
-        cfg = config.parse(words, "", tmp_path / "default.yaml", train.FREE, shared=train.SHARED)
+        cfg = parsing.parse(words, "", schema)
         assert {key: config.find(cfg, key) for key in values} == values
 
 
-def test_a_run_that_stored_a_name_as_a_number_is_unchanged():
-    keys = ("data.datasets.0.name", "data.datasets.0.exclude", "seed")
-    then = Record(options=dict(zip(keys, [2024, [41], 1], strict=True)))
-    now = Record(options=dict(zip(keys, ["2024", ["41"], 2], strict=True)))
-    assert decision._differences(then, now) == [("seed", 1, 2)]
+def test_a_stored_name_that_is_a_number_is_read_as_text(tmp_path):
+    """As a run's config.yaml is when the run resumes."""
+    stored = config.read(ROOT / "stereo/configs/tiny.yaml")
+    stored.data.datasets[0] |= {"name": 2024, "exclude": [41]}
+    config.save(stored, tmp_path / "config.yaml")
+    (entry,) = parse("stereo", "--config", tmp_path / "config.yaml").data.datasets
+    assert (entry.name, entry.exclude) == ("2024", ["41"])
 
 
 @pytest.mark.parametrize("form", ["[{}]", "{{<<: [{}]}}"])

@@ -87,7 +87,6 @@ SETS = {"lbm": "lbm/movi_f", "stereo": "stereo/train", "moge": "moge", "pi3": "p
 SETS["mvdiff"] = "mvdiff"
 OWN_RULE = [
     *(f"{name}/train.py --config {{in}}/{name}.yaml {TRAIN} workspace={{out}}" for name in SETS),
-    *(f"{name}/plain.py {{data}}/{SETS[name]} {{out}} --tiny --steps 0" for name in SETS),
     *(f"{name}/tools/data.py index {{out}}" for name in SETS),
     *(f"synth/__main__.py {name} {{out}} --scenes 1" for name in (*SETS, "rooms")),
     "mvdiff/tools/data.py cache {out} --config {in}/mvdiff.yaml data.check=false",
@@ -213,20 +212,14 @@ def start(home, tmp_path, capsys, monkeypatch):
         paths = {"in": home / "in", "data": home / "data", "other": tmp_path / "other"} | paths
         script, *words = command.format_map(paths).split()
         capsys.readouterr()
-        if script.endswith(("plain.py", "__main__.py")):
-            code = runs.call(lambda: run_file(ROOT / script), *words, *more)
+        if script == "synth/__main__.py":
+            code = runs.call(import_module("synth.__main__").main, *words, *more)
         else:
             main = import_module(script.removesuffix(".py").replace("/", ".")).main
             code = runs.call(lambda: dist.run(main), *words, *more)
         return code, "".join(capsys.readouterr()) + str(code)
 
     return start
-
-
-def run_file(path: Path) -> None:
-    if path.name == "__main__.py":
-        return import_module("synth.__main__").main()
-    import_module(f"{path.parent.name}.plain").main()
 
 
 def files_in(folder: Path) -> dict[str, bytes]:
@@ -745,17 +738,6 @@ def test_check_writes_into_its_data_set_again(start, home, tmp_path):
     assert read_image(tmp_path / "set/look.png").any()
 
 
-@pytest.mark.parametrize("system", SETS)
-@pytest.mark.parametrize(
-    "other", ["checkpoint/00000002.pt", "unet/a.safetensors model.safetensors"]
-)
-def test_plain_refuses_weights_that_would_hide_its_own(system, other, start, tmp_path):
-    for name in other.split():
-        stereo_trees.put(tmp_path / "out" / name, b"weights")
-    code, output = start(f"{system}/plain.py {{data}}/{SETS[system]} out --tiny --steps 1")
-    assert code and "would shadow the new weights" in output
-
-
 @pytest.mark.expensive
 def test_an_export_that_hides_a_run_is_named(start, tmp_path):
     shutil.unpack_archive(RELEASED / "5285555/pi3/stored.tar.xz", tmp_path, filter="data")
@@ -820,7 +802,6 @@ FILES_OUT = [
     "mvdiff/tools/convert.py -i {in}/pipeline -o {out}",
     "lbm/tools/data.py check {data}/lbm/movi_f --data.frames 3 --out {out}/a.png",
     *(f"{it}/tools/data.py check {{data}}/{SETS[it]} --out {{out}}/a.png" for it in list(SETS)[1:]),
-    *(f"{it}/plain.py {{data}}/{SETS[it]} {{out}} --tiny --steps 1 --batch_size 2" for it in SETS),
     *(f"synth/__main__.py {it} {{out}} --scenes 1" for it in SETS),
     *(f"{each} val.objects=0" for each in OWN_RULE if " cache " in each),
     f"moge/export.py --checkpoint {SMALL_FILE} --out {{out}}/a.onnx",
@@ -852,7 +833,7 @@ def assert_follows_umask(folder: Path) -> None:
 
 
 def slow_unless_weights(command: str):
-    is_quick = re.search(r"/convert\.py|mvdiff/plain|--colmap|data\.py (convert|pack)", command)
+    is_quick = re.search(r"/convert\.py|--colmap|data\.py (convert|pack)", command)
     if not is_quick:
         return pytest.param(command, marks=pytest.mark.slow)
     return pytest.param(command, marks=() if command.startswith("moge") else repetition)

@@ -2,15 +2,16 @@
 scripts press it themselves, so that it comes at a known step.
 """
 
+# ruff: noqa: F811 - the fixtures of labs.py
+
 import os
-import re
 import signal
 
 import forks
 import pytest
 import runs
-import test_plain
-from edits import STEPS, Edited, each, only, same_state
+from edits import Edited, each, only, same_state
+from labs import lab  # noqa: F401
 from repetitions import long_only, one_of, repetition
 from runs import once
 
@@ -27,21 +28,22 @@ class Samples(torch.utils.data.Dataset):
         self.read = read
     def __getitem__(self, key):
         return self.read(key, 0)
-def own_loader(read, plan):
+def own_loader(read, plan, *_):
     options = {"batch_sampler": plan, "num_workers": 2, "collate_fn": data.stack}
     return ([batch] for batch in torch.utils.data.DataLoader(Samples(read), **options))
+data.batches = own_loader
 """
-# The write of step 3's checkpoint begins, and never ends
+# The write of step 2's checkpoint begins, and never ends
 STUCK_WRITE = """
 from common import checkpoint as writing
-def write_file(path, value, write=writing.write_file):
-    if os.environ["DISTURBED"] and path.name.startswith("00000003"):
+def stuck(path, value, write=writing.write):
+    if os.environ["DISTURBED"] and path.name.startswith("00000002"):
         path.with_suffix(".tmp").write_bytes(b"half")
         time.sleep(0.6)  # sooner, it would be the same press
         os.killpg(0, signal.SIGINT)
         time.sleep(1000)
     write(path, value)
-writing.write_file = write_file
+writing.write = stuck
 signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background job ignores it
 """
 
@@ -66,8 +68,7 @@ def assert_resumes(trainer: Edited, tmp_path_factory, ranks: int = 0) -> None:
 
 def assert_saved(trainer: Edited, output: str) -> None:
     """After a signal in the second step."""
-    (step,) = trainer.saved("run")
-    assert step in (2, 3) and re.search(rf"step {step}\b.*resume", output)
+    assert trainer.saved("run") == [2] and "saved at step 2" in output
 
 
 # ------------------------------------------------------------------------------ one process
@@ -75,10 +76,9 @@ def assert_saved(trainer: Edited, output: str) -> None:
 
 @pytest.mark.expensive
 @only("pi3")
-@pytest.mark.parametrize(("sent", "code"), [("signal.SIGINT, True", 130), ("signal.SIGTERM", 0)])
+@pytest.mark.parametrize(("sent", "code"), [("signal.SIGINT, True", 130), ("signal.SIGTERM", 143)])
 def test_the_workers_of_an_own_loader_outlive_the_signal(trainer, sent, code, tmp_path_factory):
     trainer.define(OWN_LOADER)
-    trainer.replace(r"return data\.Batches\(", "return own_loader(read, keys)")
     trainer.disturb(1, f"assert len(multiprocessing.active_children()) == 2\nsend({sent})")
     output = trainer.run("run", disturbed=True, code=code)
     assert_saved(trainer, output)
@@ -105,7 +105,7 @@ def test_in_the_last_step_it_still_stops_a_chain_of_commands(trainer):
 @pytest.mark.expensive
 @only("pi3")
 @pytest.mark.parametrize(
-    "line", one_of(["sets = _open", "validation.start(", "step += 1"], "validation.start(")
+    "line", one_of(["sets = ", "validation.resume(", "step += 1"], "step += 1")
 )
 def test_before_the_first_step_or_pressed_twice_it_ends_at_once(trainer, line, tmp_path_factory):
     presses = 2 if line == "step += 1" else 1
@@ -128,15 +128,11 @@ def test_pressed_again_during_a_slow_write_it_ends_at_once(trainer, tmp_path_fac
     """Not forked, as the frames of forks.py would make it a guest, which waits for the write."""
     trainer.before("import ", runs.QUICK_START)
     trainer.define(STUCK_WRITE)
-    trainer.define("from concurrent.futures import ProcessPoolExecutor")
-    pool = "pool = ProcessPoolExecutor(2, multiprocessing.get_context('fork'))"
-    trainer.disturb(1, f"{pool}\npool.submit(int).result()\nsend(signal.SIGINT)")
-    trainer.replace(r"if due\(step, cfg\.save_every\)", "if step == 1 or state.guard.stopping:")
-    trainer.replace(r"log\.step\(", "pass")  # which would read the signal a step earlier
-    words = trainer.words("run", {"workers": 1})
+    trainer.disturb(1, "send(signal.SIGINT)")
+    words = trainer.words("run", {"workers": 1, "save_every": 1})
     process = runs.start(*words, cwd=trainer.project, DISTURBED="1")
     try:
-        output, _ = process.communicate(timeout=300)  # all workers have to end too
+        output, _ = process.communicate(timeout=120)  # all workers have to end too
     finally:
         if process.poll() is None:
             forks.kill_all(process.pid)
@@ -150,10 +146,20 @@ def test_pressed_again_during_a_slow_write_it_ends_at_once(trainer, tmp_path_fac
 def test_a_press_that_a_wrapper_repeats_still_saves(trainer):
     """The handler's clock stands still, so that the test does not depend on the machine's load."""
     clock = "SimpleNamespace(monotonic=lambda: 1000.0)"
-    trainer.define("from types import SimpleNamespace\nfrom common.runtime import stop_signals")
+    trainer.define("from types import SimpleNamespace\nfrom common import stop as stopping")
     presses = "for _ in range(2): signal.raise_signal(signal.SIGINT)"
-    trainer.disturb(1, f"stop_signals.time = {clock}\n{presses}")
+    trainer.disturb(1, f"stopping.time = {clock}\n{presses}")
     assert_saved(trainer, trainer.run("run", disturbed=True, code=130))
+
+
+@pytest.mark.expensive
+@each("pi3")
+def test_it_saves_although_it_also_ends_tee_and_reaches_the_workers(lab):
+    """As in `train.py | tee`, whose next line cannot be printed."""
+    press = {"step": 1, "numbers": [signal.SIGINT], "to_group": True}
+    options = {"workers": 2, "save_every": 0, "accumulation": 1}
+    lab.run("run", options, closed_pipe=1, signal=press, code=130)
+    assert lab.newest("run") == 2 and "saved at step 2" in runs.log_of(lab.folder / "run")
 
 
 @pytest.fixture
@@ -228,53 +234,7 @@ def test_under_torchrun(trainer, receiver, tmp_path_factory):
         "one rank": "if dist.rank() == 1: send(signal.SIGINT)",
         "all": "send(signal.SIGINT)\nif dist.rank() == 1: os.kill(os.getppid(), signal.SIGINT)",
     }[receiver]
-    wait = "while dist.rank() == 1 and not state.guard.told_to_stop: time.sleep(0.01)"
+    wait = "while dist.rank() == 1 and not stop._signal: time.sleep(0.01)"
     trainer.disturb(1, f"{code}\n{wait}")
     assert_saved(trainer, trainer.run("run", {"workers": 1}, ranks=2, disturbed=True, code=None))
     assert_resumes(trainer, tmp_path_factory, ranks=2)
-
-
-# ------------------------------------------------------------------------------ plain.py
-
-PRESS = """
-import signal, time
-TINY["workers"] = 1
-def train_step(*arguments, steps=[], train_step=train_step):
-    if len(steps) == {}:
-        os.killpg(0, signal.SIGINT)
-        time.sleep(1000)
-    steps.append(1)
-    return train_step(*arguments)
-"""
-
-
-def interrupt_plain(name: str, steps: int, tmp_path, tmp_path_factory) -> str:
-    """The output of a plain.py that is interrupted after so many steps."""
-    plain = test_plain.copy_alone(name, tmp_path, PRESS.format(steps))
-    data = test_plain.generated(tmp_path_factory, name)
-    output = runs.run(plain, data, tmp_path / "out", "--tiny", "--steps", STEPS, code=130)
-    assert "Traceback" not in output and output.count("interrupted") == 1
-    return output
-
-
-@pytest.mark.expensive
-@each("moge")
-def test_plain_names_the_last_saved_step(name, tmp_path, tmp_path_factory):
-    output = interrupt_plain(name, 1, tmp_path, tmp_path_factory)
-    assert re.search(r"saved step 1\n.*resumes", output)
-
-
-@repetition
-@only("moge")
-def test_plain_before_its_first_save(name, tmp_path, tmp_path_factory):
-    assert not re.search(r"saved step \d", interrupt_plain(name, 0, tmp_path, tmp_path_factory))
-
-
-@pytest.mark.expensive
-@only("moge")
-def test_plain_stops_a_shell_script(name, with_tabulate, tmp_path, tmp_path_factory):
-    code = PRESS.format(0) + "signal.signal(signal.SIGINT, signal.default_int_handler)\n"
-    plain = test_plain.copy_alone(name, tmp_path, code)
-    plain.write_text(plain.read_text().replace("\nimport ", f"\n{runs.QUICK_START}import ", 1))
-    data = test_plain.generated(tmp_path_factory, name)
-    assert "interrupted" in dies_of_sigint(plain, data, tmp_path / "out", "--tiny", **with_tabulate)

@@ -1,14 +1,10 @@
-"""A debugger does not count as a hang, and a bug in the user's code is named by the user's line."""
+"""A bug in the user's code is named by the user's line, and a debugger there can be quit."""
 
 import ast
-import os
 import re
-import signal
-import time
 
 import pytest
-import test_plain
-from edits import CLOCK, STEPS, TIMEOUT, Edited, each, only
+from edits import Edited, only
 from repetitions import long_only, one_of, repetition
 from runs import once, run
 
@@ -28,11 +24,6 @@ DRAWN = {
     "pi3": "draw_batch",
     "mvdiff": "draw_object",
 }
-
-
-@pytest.fixture
-def trainer(name, tmp_path, tmp_path_factory):
-    return Edited(name, tmp_path, tmp_path_factory)
 
 
 @pytest.fixture
@@ -68,52 +59,12 @@ def typing(*commands: str) -> str:
     return f"import io, pdb; pdb.sys.stdin = io.StringIO({keys!r}); pdb.set_trace()"
 
 
-# ------------------------------------------------------------------------------ pauses
-
-
-@pytest.mark.expensive
-@only("pi3")
-def test_time_at_the_prompt_of_pdb_does_not_count(trainer):
-    trainer.define(CLOCK)
-    trainer.disturb(1, typing(f"!spend(1000, really={4 * TIMEOUT}); spend(-1000)", "c") + "\npass")
-    assert "(Pdb)" in trainer.run("run", {"max_steps": 2}, disturbed=True)
-    assert trainer.saved("run") == [2]
-
-
-@pytest.mark.expensive
-@only("pi3")
-def test_a_hang_after_the_prompt_counts(trainer):
-    trainer.define(CLOCK)
-    trainer.disturb(1, typing("c") + "\nspend(1000, really=1000)")
-    assert "TimeoutError" in trainer.run("run", disturbed=True, code=1)
-
-
-@slow
-@only("pi3")
-@pytest.mark.parametrize("pause", ["pdb", "suspended"])
-def test_a_pause_longer_than_the_timeout_on_the_real_clock(trainer, pause):
-    """The second after it gives the watchdog its turn before the next step."""
-    stop = "print('stops', flush=True); os.kill(os.getpid(), signal.SIGSTOP)"
-    code = typing("!time.sleep(33)", "c") if pause == "pdb" else stop
-    trainer.disturb(1, f"{code}\ntime.sleep(1)")
-    process = trainer.start("run", {"timeout": 30}, disturbed=True)
-    if pause == "suspended":
-        process.wait_for("stops")
-        time.sleep(33)
-        os.kill(process.pid, signal.SIGCONT)
-    process.end()
-    assert trainer.saved("run") == [STEPS]
-
-
 @pytest.mark.expensive
 @only("pi3")
 def test_quitting_the_debugger_in_the_data_set_quits(copy):
     plant(copy.project / "pi3" / "augment.py", "crop_image", typing("q"))
     output = copy.run("run", code=None)
     assert output.count("(Pdb)") == 1 and "bad sample" not in output and not copy.saved("run")
-
-
-# ------------------------------------------------------------------------------ bugs
 
 
 @pytest.mark.expensive
@@ -186,13 +137,3 @@ def test_a_bug_in_inference(copy, has_traceback, tmp_path_factory):
     words = ["moge/infer.py", *images, "--checkpoint", weights, "--out", "out"]
     output = run(*words, cwd=copy.project, code=None, **asking(has_traceback))
     assert_named(output, "model.py", line, has_traceback)
-
-
-@each("moge", repeated=("lbm", "pi3"))
-@pytest.mark.parametrize(("workers", "has_traceback"), one_of([(2, False), (2, True)], (2, False)))
-def test_a_bug_in_the_load_of_plain(name, workers, has_traceback, tmp_path, tmp_path_factory):
-    plain = test_plain.copy_alone(name, tmp_path, f"TINY['workers'] = {workers}")
-    line = plant(plain, "load")
-    words = [plain, test_plain.generated(tmp_path_factory, name), tmp_path / "out", "--tiny"]
-    output = run(*words, code=None, **asking(has_traceback))
-    assert_named(output, "plain.py", line, has_traceback=True)

@@ -11,32 +11,10 @@ import trivial
 from failing_disk import Disk, Trial
 from systems import SYSTEMS, tiny_data
 
-from common import source
-from common.validation import Validation
 from pi3 import train as pi3_train
 
 KEPT = 2  # checkpoints
 LOGGED = ("weight", "loss/", "val/", "reference/")
-
-
-@pytest.fixture(autouse=True)
-def read_the_code_once(monkeypatch):
-    """Reading it at every start would take most of the time."""
-    code = source.of_scripts([vars(trivial)])
-    monkeypatch.setattr(source, "of_scripts", lambda _: code)
-
-
-@pytest.fixture
-def finish_the_log(monkeypatch):
-    """As the real trainers do, and trivial.py does not. That writes the lines that have failed."""
-    finish = Validation.finish
-
-    def finish_both(validation: Validation, step: int) -> None:
-        finish(validation, step)
-        validation.log.finish()
-
-    monkeypatch.setattr(Validation, "finish", finish_both)
-    monkeypatch.setattr(trivial.Board, "close", trivial.Board.ignore, raising=False)
 
 
 def weights_in(path: Path) -> tuple[int, int]:
@@ -76,7 +54,8 @@ def interrupted(home: Path, part: str = "", kill_after: int | None = None, **mor
     options |= {"init": home / "init.pt", "val.keep": home, "workspace": workspace} | more
 
     def command() -> None:
-        assert trivial.train(home, options, kill_after=kill_after).refusal == ""
+        outcome = trivial.train(home, options, kill_after=kill_after)
+        assert not outcome.refusal and not outcome.failure
 
     trivial.train(home, options, kill_after=7)
     trial = Trial(workspace / part, [workspace], command, partial(state_of, workspace))
@@ -91,13 +70,11 @@ def test_loading_the_checkpoints_and_the_best_weights(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("finish_the_log")
 def test_resuming_to_the_end(tmp_path):
     interrupted(tmp_path).fail_each_operation()
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("finish_the_log")
 def test_a_run_that_has_stopped_early_stays_finished(tmp_path):
     trial = interrupted(tmp_path, patience=2)
     assert "weight at step 7" not in trial.expected

@@ -145,12 +145,12 @@ def submit(folder: Path, words: list, *options: str, script: Path = ROOT / "job.
 
 @pytest.fixture(scope="module")
 def training(tmp_path_factory):
-    """The words of a training of 6 steps, which waits for a signal in the step `held`."""
+    """The words of a training of 6 steps, which waits for a signal after `held` steps."""
     # Not by the server of forks.py: its address is a process ID, and those repeat in here
     sizes = [f"--{key}={value}" for key, value in LBM.synth.items()]
     data = runs.generated(tmp_path_factory, "lbm", *sizes)
 
-    def words(workspace: Path, held: int | str = 0) -> list:
+    def words(workspace: Path, held: int = 6) -> list:
         options = {"workers": 0, "save_every": 99, "vis_every": 0, "timeout": PATIENCE}
         return ["tests/slurm/held.py", held, *LBM.words(data, workspace, LBM.two, options)]
 
@@ -169,7 +169,7 @@ def straight(cluster, training, tmp_path_factory) -> tuple[Job, Path]:
 def test_a_job_completes(straight):
     job, workspace = straight
     output = job.ends("COMPLETED", restarts=0)
-    assert "2 processes over gloo" in output and "does not see" not in output
+    assert "2 processes over gloo" in output and "not all machines see" not in output
     assert sorted(runs.metrics(workspace)) == [1, 2, 3, 4, 5, 6]
     assert "hosts n1 n2\n" in (workspace / "log.txt").read_text()
 
@@ -183,7 +183,7 @@ def test_the_time_limit_leaves_the_same_losses(straight, training, tmp_path):
     job.near_its_limit()
     job.requeue_with_more_time()
     output = job.ends("COMPLETED", restarts=1)
-    assert "stop signal: saved at step 3" in output and "resumed at step 3" in output
+    assert "saved at step 3" in output and "resumed at step 3" in output
     assert "Traceback" not in output and "srun: error" not in output
     runs.same_end(tmp_path / "run", straight[1], 6)
 
@@ -204,7 +204,7 @@ def test_the_last_task_of_an_array_requeues_only_itself(training, tmp_path):
     assert "\nseed: 2\n" in (tmp_path / "run_2" / "config.yaml").read_text()
     cancelled.ends("CANCELLED", restarts=0)
     assert (running.field("JobState"), running.field("Restarts")) == ("RUNNING", "0")
-    assert "stop signal" not in running.output()
+    assert "saved at step" not in running.output()
 
 
 def test_a_cancelled_job_saves_and_is_not_requeued(training, tmp_path):

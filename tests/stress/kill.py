@@ -29,7 +29,7 @@ import forks
 from runs import difference, metrics
 from systems import SYSTEMS
 
-from common.checkpoint import Checkpoints
+from common import checkpoint
 
 SAVE_EVERY, STEPS = 2, 8
 # What must not depend on the interruptions; times and memory may
@@ -49,14 +49,13 @@ def logged(workspace: Path) -> dict[int, dict]:
     }
 
 
-def content(workspace: Path, which: int | str = "latest") -> dict:
-    """What a checkpoint holds; step 0 where there is none. Left out: the path of its folder, and
-    `keep_last`, as the reference run keeps all its checkpoints.
+def content(workspace: Path, step: int | None = None) -> dict:
+    """What a checkpoint holds, by default the newest; step 0 where there is none. Left out: the
+    record of the command, as the reference run has another folder and keeps all its checkpoints.
     """
-    saved = Checkpoints(workspace / "checkpoint", say=lambda _: None).load(which) or {"step": 0}
-    if "optimizer" in saved:
-        del saved["optimizer"]["record"]["retention"]["keep_last"]
-    return {part: value for part, value in saved.items() if part != "folder"}
+    folder = workspace / "checkpoint"
+    saved = checkpoint.load(folder, step) if step else checkpoint.load_newest(folder, print)
+    return {key: value for key, value in saved.items() if key != "run"} or {"step": 0}
 
 
 def wait_and_kill(

@@ -22,14 +22,6 @@ sys.path[:0] = [str(TESTS / "support"), str(TESTS.parent)]
 import forks
 from systems import SYSTEMS
 
-LONGER = {  # schedules of more than 2,000 steps
-    "lbm": {"epoch_num": 1000},
-    "stereo": {"num_iterations": 5000},
-    "moge": {"num_iterations": 5000},
-    "pi3": {"train.num_epoch": 50},
-    "mvdiff": {"max_train_steps": 5000},
-}
-
 
 def state_of(pid: int) -> dict[str, float] | None:
     """Memory that is its own (MB), open files and threads of a process; None where it has ended."""
@@ -56,7 +48,7 @@ def long_run(
     system, rows, begin = SYSTEMS[name], [], time.monotonic()
     data = data or system.generate(folder / "data")
     often = {"log_every": every, "save_every": max(50, steps // 40), "keep_last": 2}
-    often |= {"max_steps": steps, **LONGER[name]}
+    often |= {"max_steps": steps, "steps": steps}
     # The first drawing belongs in the quarter that is left out; some systems' tests draw nothing
     often["vis_every"] = system.options.get("vis_every", steps // 10)
     words = system.words(data, folder / "run", system.one, often)

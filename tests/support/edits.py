@@ -15,18 +15,6 @@ STEPS = 5
 # Only a stop or the last step saves. The schedule is longer than the run
 SHORT = {"max_steps": STEPS, "save_every": 1000, "workers": 0, "accumulation": 1}
 MAIN = 'if __name__ == "__main__":'
-# The watchdog's time passes only by `spend`, so its timeout is long enough on any processor
-TIMEOUT = 0.2
-CLOCK = f"""
-from types import SimpleNamespace
-from common.runtime import watch
-now = [1000.0]
-watch.time = SimpleNamespace(**vars(time) | dict(monotonic=lambda: now[0]))
-watch.start = lambda _, start=watch.start: start({TIMEOUT})
-def spend(seconds, really=0.1):
-    now[0] += seconds
-    time.sleep(really)
-"""
 
 
 def each(*kept: str, repeated: tuple[str, ...] = NAMES):
@@ -91,9 +79,7 @@ class Edited:
     def disturb(self, step: int, code: str) -> None:
         """In a run with disturbed=True, run code before the network's step 0, 1, ..."""
         body = textwrap.indent(textwrap.dedent(code).strip("\n"), "    ")
-        self.after(
-            "micro_batches = next", f"if step == {step} and os.environ['DISTURBED']:\n{body}"
-        )
+        self.before("dist.seed_step(", f"if step == {step} and os.environ['DISTURBED']:\n{body}")
 
     def words(self, workspace: str, *options: dict) -> list[str]:
         return self.system.words(self.data, self.project / workspace, SHORT, *options)
@@ -121,14 +107,9 @@ def _copy_or_link(source: str, target: str) -> None:
 
 
 def same_state(a: Path, b: Path, step: int = STEPS) -> None:
-    """Weights, optimizer and `state.extra` of two runs are bit-identical."""
+    """The weights of two runs are bit-identical, and so is all else in their checkpoints, but for
+    the records of their commands.
+    """
     assert difference(checkpoint(a, step)["model"], checkpoint(b, step)["model"]) == []
-    mine, theirs = checkpoint(a, step, "optimizer"), checkpoint(b, step, "optimizer")
-    for key in ("optimizer", "extra"):
-        assert difference(mine.get(key), theirs.get(key), key) == []
-
-
-def oversights(output: str) -> list[str]:
-    """The warnings about an edited loop."""
-    about = r"state\.extra|no optimizer|more batches|scheduler"
-    return [line for line in re.findall("WARNING.*", output) if re.search(about, line)]
+    mine, theirs = (checkpoint(run, step, "optimizer") | {"run": None} for run in (a, b))
+    assert difference(mine, theirs) == []

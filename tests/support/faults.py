@@ -1,28 +1,43 @@
-"""Faults put into a running trainer before its first line, by wrapping what it calls in common and
-in torch.
+"""Faults put into a trainer before its first line, by wrapping what it calls in common and torch.
 
-inject({"signal": {"step": 3, "rank": 1, "phase": "data", "numbers": [15]}, "samples": FILE}): a
-fault by its name here and its settings. Those at a place wait for the rank to announce it
-(watch.at); with "once": FILE they happen only while FILE is not there.
+inject({"signal": {"step": 3, "rank": 1, "phase": "data", "numbers": [15]}, "samples": FILE}): each
+fault by its name here, and its settings. A step is the number of finished ones, so the first is 0.
+Its phases are "data", "step", and then perhaps "validation". With "once": FILE, a fault happens
+only while FILE is not there. A rank of None is any.
 """
 
 import hashlib
+import io
 import json
+import math
 import os
+import pdb
 import resource
 import signal
+import sys
 import time
 from functools import partial
+from importlib import import_module
 from pathlib import Path
 
 import torch
+from torch import nn
+from torch.nn.modules.module import register_module_forward_hook
+from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from common import checkpoint, data, dist, state
+from common import checkpoint, data, dist, stop
 from common.files import storage
+from common.log import Logger
 from common.runtime import watch
+from common.validation import Validation
+from common.workspace import Workspace
+
+now = {"step": 0, "phase": "start"}
+_waiting = []  # (step, phase, rank, once, act)
 
 
 def inject(faults: dict) -> None:
+    follow_the_run()
     for name, settings in faults.items():
         put = globals()[f"put_{name}"]
         put(**settings) if isinstance(settings, dict) else put(settings)
@@ -44,45 +59,94 @@ def first_time(once: str | None) -> bool:
     return True
 
 
-def at_place(step: int, phase: str, rank: int | None, once: str | None, act) -> None:
-    """Call act() when this rank (None: any) first announces a phase that begins with `phase` at or
-    after that step.
+def is_rank(rank: int | None) -> bool:
+    return rank is None or dist.rank() == rank
 
-    A validation counts its own samples instead of steps: its phases are taken at the last training
-    step announced.
-    """
-    seen, done = [-1], []
 
-    def at(original, now, what):
-        if not what.startswith(("validate", "evaluate")):
-            seen[0] = now
-        original(now, what)
-        here = rank is None or dist.rank() == rank
-        there = seen[0] >= step and what.startswith(tuple(phase.split("|")))
-        if here and there and not done and first_time(once):
-            done.append(1)
+# ------------------------------------------------------------------------------ places
+
+
+def follow_the_run() -> None:
+    def begin(original, *args):
+        reach(0, "start")
+        return original(*args)
+
+    def next_batches(original, own, loader, step):
+        def fetched():
+            reach(step, "data")
+            yield next(loader)
+
+        batches = original(own, fetched(), step)
+        reach(step, "saving" if batches is None else "step")
+        return batches
+
+    def validate(original, own, step, *args):
+        reach(step, "validation")
+        return original(own, step, *args)
+
+    wrap(Workspace, "begin", begin)
+    wrap(stop.Stop, "next", next_batches)
+    wrap(Validation, "_evaluate", validate)
+
+
+def reach(step: int, phase: str) -> None:
+    now.update(step=step, phase=phase)
+    for fault in [it for it in _waiting if step >= it[0] and phase == it[1] and is_rank(it[2])]:
+        _waiting.remove(fault)
+        *_, once, act = fault
+        if first_time(once):
             act()
 
-    wrap(watch, "at", at)
+
+def at_place(step: int, phase: str, rank: int | None, once: str | None, act) -> None:
+    """Call act() when this rank first reaches the phase, at or after that step."""
+    _waiting.append((step, phase, rank, once, act))
+
+
+def is_in_step(steps: list[int], rank: int | None) -> bool:
+    return now["phase"] == "step" and now["step"] in steps and is_rank(rank)
+
+
+# ------------------------------------------------------------------------------ signals and pauses
 
 
 def put_signal(
     step: int,
     numbers: list[int],
-    phase: str = "train step",
+    phase: str = "step",
     rank: int | None = None,
     once: str | None = None,
+    to_group: bool = False,
+    pause: float = 0,
 ) -> None:
-    """Signals to this rank, one after the other."""
-    at_place(step, phase, rank, once, lambda: [os.kill(os.getpid(), number) for number in numbers])
+    """Signals to this rank, or to it and its workers, each followed by a pause."""
+
+    def send():
+        for number in numbers:
+            os.killpg(0, number) if to_group else signal.raise_signal(number)
+            time.sleep(pause)
+
+    at_place(step, phase, rank, once, send)
 
 
-def put_hang(step: int, rank: int, phase: str = "train step") -> None:
-    """The rank stands still."""
-    at_place(step, phase, rank, None, lambda: time.sleep(1000))
+def put_ignored(number: int) -> None:
+    """The process starts with this signal ignored."""
+    signal.signal(number, signal.SIG_IGN)
 
 
-def put_pause(step: int, file: str, rank: int = 0) -> None:
+def put_closed_pipe(step: int) -> None:
+    """The reader of the output ends."""
+
+    def close():
+        reading, writing = os.pipe()
+        os.close(reading)
+        for descriptor in (1, 2):
+            os.dup2(writing, descriptor)
+
+    at_place(step, "step", None, None, close)
+
+
+def put_pause(step: int, file: str, rank: int = 0, phase: str = "step") -> None:
     """The rank waits until the file is there."""
 
     def wait():
@@ -90,21 +154,119 @@ def put_pause(step: int, file: str, rank: int = 0) -> None:
         while not Path(file).exists():
             time.sleep(0.02)
 
-    at_place(step, "train step", rank, None, wait)
+    at_place(step, phase, rank, None, wait)
+
+
+def spend(seconds: float = 2.5) -> None:
+    """Waits for two looks of the watchdog, to which it has been a day. So a test needs no short
+    `timeout`, which a busy machine would exceed.
+    """
+    if watch.mark["idle"] is not None:
+        watch.mark["idle"] += 86400
+    time.sleep(seconds)
+    if watch.mark["idle"] is not None:
+        watch.mark["idle"] = 0
+
+
+def put_hang(step: int, rank: int | None = None, phase: str = "step") -> None:
+    """The rank stands still."""
+    at_place(step, phase, rank, None, partial(spend, 1000))
+
+
+def put_hanging_reader(_: bool) -> None:
+    """No training sample ever arrives."""
+
+    def getitem(original, *args):
+        return time.sleep(1000) if now["phase"] == "data" else original(*args)
+
+    wrap(data.Guarded, "__getitem__", getitem)
+
+
+def put_slow(step: int, phase: str, rank: int | None = None) -> None:
+    """The phase begins a day late."""
+    at_place(step, phase, rank, None, spend)
+
+
+def put_waiting(step: int, phase: str, rank: int) -> None:
+    """In this phase, each wait of the rank for the others takes a day."""
+
+    def gather(original, *args):
+        if watch.mark["idle"] is not None and now["phase"] == phase:
+            watch.mark["idle"] += 86400
+        original(*args)
+        if watch.mark["idle"] is not None:
+            watch.mark["idle"] = 0
+
+    waits = partial(wrap, torch.distributed, "all_gather_object", gather)
+    at_place(step, phase, rank, None, waits)
+
+
+def put_slow_compiler(step: int) -> None:
+    """torch.compile takes a day."""
+
+    def backend(graph, _):
+        spend()
+        print("COMPILED")
+        return graph.forward
+
+    double = lambda: torch.compile(lambda x: 2 * x, backend=backend)(torch.ones(1))
+    at_place(step, "step", None, None, double)
+
+
+def put_debugger(step: int, then_hang: bool = False) -> None:
+    """A day at the prompt of pdb."""
+
+    def visit():
+        sys.stdin = io.StringIO("!spend()\ncontinue\n")
+        pdb.set_trace()
+        if then_hang:
+            spend(1000)
+
+    at_place(step, "step", None, None, visit)
+
+
+# ------------------------------------------------------------------------------ disk and data
 
 
 def put_full_disk(first: int, last: int, again: int = 10**9, limit: int = 65536) -> None:
-    """From the announcement of step `first` on, no file of the main rank grows beyond `limit`
-    bytes; from `last` on it may; from `again` on it may not.
+    """From step `first` on, no file of the main rank grows beyond `limit` bytes; from `last` on it
+    may; from `again` on it may not. Each save is tried at once, not in the background.
     """
+
+    def save(original, workspace, state):
+        original(workspace, state)
+        workspace.wait()
+
+    wrap(Workspace, "save", save)
     signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
     allow = lambda size: resource.setrlimit(resource.RLIMIT_FSIZE, (size, resource.RLIM_INFINITY))
-    at_place(first, "train step", 0, None, lambda: allow(limit))
-    at_place(last, "train step", 0, None, lambda: allow(resource.RLIM_INFINITY))
-    at_place(again, "train step", 0, None, lambda: allow(limit))
+    at_place(first, "step", 0, None, lambda: allow(limit))
+    at_place(last, "step", 0, None, lambda: allow(resource.RLIM_INFINITY))
+    at_place(again, "step", 0, None, lambda: allow(limit))
 
 
-def put_missing(step: int, path: str, phase: str = "train step") -> None:
+def put_slow_writes(seconds: float) -> None:
+    """Each file of a checkpoint takes so much longer."""
+    wrap(checkpoint, "write", lambda original, *args: time.sleep(seconds) or original(*args))
+
+
+def put_error_during_a_write(step: int, file: str) -> None:
+    """All ranks fail in this step. Rank 0's first write is so slow that torchrun sends it SIGTERM
+    meanwhile, as it does once another rank has ended. That write leaves `file`.
+    """
+
+    def held(original, *args):
+        time.sleep(2 * first_time(file))
+        original(*args)
+
+    def fail():
+        raise torch.OutOfMemoryError("CUDA out of memory")
+
+    wrap(checkpoint, "write", held)
+    at_place(step, "step", None, None, fail)
+
+
+def put_missing(step: int, path: str, phase: str = "step") -> None:
     """A file or folder disappears, until the test renames PATH.away back."""
     at_place(step, phase, 0, None, lambda: os.rename(path, f"{path}.away"))
 
@@ -115,137 +277,105 @@ def put_unreadable(step: int, rank: int) -> None:
     def getitem(original, samples, key):
         raise data.Unreadable("its disk is gone")
 
-    at_place(step, "train step", rank, None, lambda: wrap(data.Guarded, "__getitem__", getitem))
+    at_place(step, "data", rank, None, lambda: wrap(data.Guarded, "__getitem__", getitem))
 
 
 def put_patience(seconds: float) -> None:
-    """How long the run waits for data, and for room on the disk."""
-    storage.PATIENCE = data._BRIEF_WAIT = checkpoint._LAST_WAIT = seconds
+    """How long the run waits for data."""
+    storage.PATIENCE = data._BRIEF_WAIT = seconds
 
 
-def put_gradient(rank: int, factors: dict[str, float]) -> None:
-    """Multiplies the loss that one rank differentiates, at the updates numbered here, counted by
-    calls of StepGuard.check.
-    """
-    count = [0]
-
-    def backward(original, tensor, *args, **options):
-        factor = float(factors.get(str(count[0]), 1.0)) if dist.rank() == rank else 1.0
-        return original(tensor if factor == 1.0 else tensor * factor, *args, **options)
-
-    def step(original, *args):
-        count[0] += 1
-        return original(*args)
-
-    wrap(torch.Tensor, "backward", backward)
-    wrap(state.StepGuard, "check", step)
-
-
-def put_loss(rank: int, steps: list[int], value: float = float("nan"), until: int = 0) -> None:
-    """The loss that one rank reports is `value` at these updates, and at all from `until` on where
-    that is not 0.
-    """
-    count = [-1]
-
-    def step(original, own, optimizer, loss, norm, where):
-        count[0] += 1
-        bad = dist.rank() == rank and (count[0] in steps or (until and count[0] >= until))
-        return original(own, optimizer, loss * 0 + value if bad else loss, norm, where)
-
-    wrap(state.StepGuard, "check", step)
-
-
-def put_scaler(_) -> None:
-    """Loss scaling as with fp16, also where the device has none: the arithmetic stays fp32."""
-    scaler = partial(torch.amp.GradScaler, init_scale=1024.0)
-    torch.amp.GradScaler = lambda device, enabled=False: scaler(device, enabled=True)
-
-
-def put_drift(step: int, rank: int) -> None:
-    """One weight of one rank is changed before a step."""
-    models = []
-
-    def init(original, own, model, *args, **options):
-        models.append(model)
-        original(own, model, *args, **options)
-
-    @torch.no_grad()
-    def change():
-        weight = next(p for p in models[0].parameters() if p.requires_grad)
-        weight.view(-1)[0] += 1e-3
-
-    wrap(state.StepGuard, "__init__", init)
-    at_place(step, "train step", rank, None, change)
-
-
-def put_samples(file: str) -> None:
-    """Append (position, digest of everything in the sample) to a file, for every training sample
-    read.
-    """
-
-    def getitem(original, samples, key):
-        sample = original(samples, key)
-        # A validation's; a worker has the phase in which it was started
-        if watch.mark["phase"] != "data":
-            return sample
-        digest = hashlib.sha256()
-        for name, value in sorted(sample.items()):
-            digest.update(name.encode())
-            digest.update(value.tobytes() if hasattr(value, "tobytes") else repr(value).encode())
-        with open(file, "a") as log:
-            log.write(json.dumps([repr(key), digest.hexdigest()]) + "\n")
-        return sample
-
-    wrap(data.Guarded, "__getitem__", getitem)
-
-
-def put_worker_death(call: int, once: str) -> None:
-    """A loader worker is killed while it reads its sample number `call`."""
+def put_worker_death(call: int) -> None:
+    """A loader worker is killed while it reads its training sample number `call`."""
     count = [0]
 
     def getitem(original, samples, key):
-        count[0] += 1
-        in_worker = torch.utils.data.get_worker_info() is not None
-        if count[0] == call and in_worker and first_time(once):
-            os.kill(os.getpid(), signal.SIGKILL)
+        if now["phase"] == "data" and torch.utils.data.get_worker_info():
+            count[0] += 1
+            if count[0] == call:
+                signal.raise_signal(signal.SIGKILL)
         return original(samples, key)
 
     wrap(data.Guarded, "__getitem__", getitem)
 
 
-def put_slow_writes(seconds: float) -> None:
-    """Every file of a checkpoint takes this much longer."""
+def put_no_shared_memory(_: bool) -> None:
+    """/dev/shm has room for no tensor."""
 
-    def slow(original, path, value):
-        time.sleep(seconds)
-        original(path, value)
+    def refuse(*_):
+        raise RuntimeError("unable to write to file </torch_1_2_3>: No space left on device (28)")
 
-    wrap(checkpoint, "write_file", slow)
+    torch.UntypedStorage._share_fd_cpu_ = torch.UntypedStorage._share_filename_cpu_ = refuse
 
 
-def put_error_during_a_write(step: int, file: str) -> None:
-    """All ranks fail in this step. Rank 0's writes are held up until torchrun has sent it SIGTERM,
-    as it does once another rank has ended. `file` is left if a write had to wait.
+def put_unlabelled(rank: int, values: dict[str, float]) -> None:
+    """These entries of one rank's batches are filled with the value that means "no label"."""
+
+    def next_batches(original, *args):
+        batches = original(*args)
+        for batch in batches if batches and is_rank(rank) else ():
+            for key, value in values.items():
+                batch[key].fill_(value)
+        return batches
+
+    wrap(stop.Stop, "next", next_batches)
+
+
+# ------------------------------------------------------------------------------ numbers
+
+
+def put_gradient(steps: list[int], rank: int | None = None) -> None:
+    """The gradient overflows in these steps, although the loss is finite."""
+
+    def backward(original, tensor, *args, **options):
+        return original(tensor * math.inf if is_in_step(steps, rank) else tensor, *args, **options)
+
+    wrap(torch.Tensor, "backward", backward)
+
+
+def put_loss(steps: list[int], rank: int | None = None) -> None:
+    """The activations of all trained layers overflow in these steps, which makes the loss and the
+    batch statistics NaN.
     """
-    heard = []
-    wrap(state.StepGuard, "note_signal", lambda original, *args: heard.append(original(*args)))
 
-    def held(original, path, value):
-        Path(file).touch()
-        while not heard:
-            time.sleep(0.02)
-        original(path, value)
+    def overflow(module, _, output):
+        is_layer = isinstance(module, nn.Linear | nn.Conv2d) and module.weight.requires_grad
+        return output * math.inf if is_layer and is_in_step(steps, rank) else None
 
-    def fail():
-        raise torch.OutOfMemoryError("CUDA out of memory")
+    register_module_forward_hook(overflow)
 
-    wrap(checkpoint, "write_file", held)
-    at_place(step, "train step", None, None, fail)
+
+def put_infinite_loss(system: str, steps: list[int]) -> None:
+    """The loss is infinite in these steps, although its gradient is finite."""
+
+    def total_loss(original, *args, **options):
+        losses = original(*args, **options)
+        return losses | {"loss": losses["loss"] + math.inf} if is_in_step(steps, None) else losses
+
+    wrap(import_module(f"{system}.loss"), "total_loss", total_loss)
+
+
+def put_scaler(scale: float) -> None:
+    """Loss scaling as with fp16, which a CPU does not use: the arithmetic stays float32."""
+    scaler = partial(torch.amp.GradScaler, init_scale=float(scale))
+    torch.amp.GradScaler = lambda device, enabled=False: scaler(device, enabled=True)
+
+
+def put_worse_scores(after: int) -> None:
+    """The weights after this step have worse scores than any before."""
+
+    def evaluate(original, own, step, *args):
+        results = original(own, step, *args)
+        for measure in own.measures if step > after else ():
+            own.scores[step]["own"][measure.name] = -1e6 if measure.higher_is_better else 1e6
+        return results
+
+    wrap(Validation, "_evaluate", evaluate)
 
 
 def put_foreign_device(_: bool) -> None:
-    """From the seeding of a step to its backward pass, whatever names no device is made on `meta`,
-    as if the model were elsewhere.
+    """From the seeding of a step to its clipping, whatever names no device is made on `meta`, as if
+    the model were elsewhere.
     """
     foreign = []
 
@@ -254,10 +384,75 @@ def put_foreign_device(_: bool) -> None:
         foreign.append(torch.device("meta"))
         foreign[-1].__enter__()
 
-    def leave(original, own):
+    def leave(original, *args, **options):
         while foreign:
             foreign.pop().__exit__(None, None, None)
-        original(own)
+        return original(*args, **options)
 
     wrap(dist, "seed_step", enter)
-    wrap(state.StepGuard, "read_last", leave)
+    wrap(nn.utils, "clip_grad_norm_", leave)
+
+
+# ------------------------------------------------------------------------------ observers
+
+
+def _append(file: str, row) -> None:
+    with open(file, "a") as log:
+        log.write(json.dumps(row) + "\n")
+
+
+def put_samples(file: str) -> None:
+    """Appends (position, digest of all its content) to a file for each training sample read."""
+
+    def getitem(original, samples, key):
+        sample = original(samples, key)
+        if now["phase"] == "data":  # a worker has the phase in which it was started
+            digest = hashlib.sha256()
+            for name, value in sorted(sample.items()):
+                content = value.tobytes() if hasattr(value, "tobytes") else repr(value).encode()
+                digest.update(name.encode() + content)
+            _append(file, [repr(key), digest.hexdigest()])
+        return sample
+
+    wrap(data.Guarded, "__getitem__", getitem)
+
+
+def put_trace(file: str) -> None:
+    """Appends a row to a file for each optimizer step of rank 0: its rate, the losses that it has
+    reported and differentiated, how many calls of modules were in each mode, and how many trainable
+    parameters have no gradient.
+    """
+    new_row = lambda: {"reported": [], "differentiated": [], "modes": [0, 0]}
+    row = new_row()
+
+    def add_batch(original, log, step, batch, loss, *args):
+        row["reported"].append(loss.item())
+        original(log, step, batch, loss, *args)
+
+    def backward(original, tensor, *args, **options):
+        row["differentiated"].append(tensor.item())
+        original(tensor, *args, **options)
+
+    def count(module, *_):
+        if now["phase"] == "step" and not is_stepped[0]:
+            row["modes"][module.training] += 1
+
+    def step(optimizer, *_):
+        if dist.is_main():
+            groups = optimizer.param_groups
+            trained = [it for group in groups for it in group["params"] if it.requires_grad]
+            row["without_gradient"] = sum(it.grad is None for it in trained)
+            _append(file, row | {"step": now["step"], "lr": groups[0]["lr"]})
+        row.update(new_row())
+        is_stepped[0] = True  # what follows draws
+
+    def seed_step(original, *args):
+        is_stepped[0] = False
+        original(*args)
+
+    is_stepped = [True]
+    wrap(Logger, "add_batch", add_batch)
+    wrap(torch.Tensor, "backward", backward)
+    wrap(dist, "seed_step", seed_step)
+    register_module_forward_hook(count)
+    register_optimizer_step_pre_hook(step)

@@ -87,7 +87,6 @@ def from_nothing(name: str) -> list[list]:
         training(name, name, 3),
         [f"{name}/eval.py", "--checkpoint", RUNS / name, "--data", DATA / name / scored, *options],
         [f"{name}/infer.py", "--checkpoint", "small", *inputs],
-        [f"{name}/plain.py", trained, RUNS / f"{name} plain", "--tiny", "--steps", 1],
     ]
 
 

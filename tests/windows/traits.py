@@ -5,14 +5,14 @@ import sys
 import threading
 from pathlib import Path
 
-from common import checkpoint, log
-from common.files import storage
+from common import checkpoint
+from common.files import locks, storage
 from common.files.disk import safe_join
 from common.files.photographs import result_names
 from common.runtime import memory, system
 
 folder = Path("traits")
-held = log.lock(folder)
+held = locks.lock(folder)
 second = "import sys; sys.path[0] = ''; from common.runtime import system as s"
 second += "; s.lock_file(open('traits/lock', 'a+'))"
 pipes = {"stdin": subprocess.DEVNULL, "capture_output": True}
@@ -20,11 +20,11 @@ assert b"PermissionError" in subprocess.run([sys.executable, "-c", second], **pi
 assert (folder / "lock").read_text(encoding="utf-8").startswith("host ")
 held.close()
 
-checkpoint.write_file(folder / "latest.pt", {"step": 1})
+checkpoint.write(folder / "latest.pt", {"step": 1})
 viewer = open(folder / "latest.pt", "rb")  # noqa: SIM115
 threading.Timer(0.5, viewer.close).start()
-checkpoint.write_file(folder / "latest.pt", {"step": 2})
-assert viewer.closed and checkpoint.load_file(folder / "latest.pt") == {"step": 2}
+checkpoint.write(folder / "latest.pt", {"step": 2})
+assert viewer.closed and checkpoint.read(folder / "latest.pt")["step"] == 2
 
 assert result_names([Path("C:/a/x.jpg"), Path("D:/a/x.jpg")]) == ["C_a_x_jpg", "D_a_x_jpg"]
 assert result_names([Path("C:/a/x.jpg"), Path("C:/b/x.jpg")]) == ["a_x_jpg", "b_x_jpg"]

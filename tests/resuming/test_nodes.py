@@ -1,0 +1,151 @@
+"""Ranks on several machines: each is a process in a folder of its own, without torchrun."""
+
+# ruff: noqa: F811 - the fixtures of labs.py
+
+import shutil
+import signal
+from pathlib import Path
+
+import forks
+import pytest
+import runs
+import torch
+from edits import each, only
+from labs import STEPS, lab, straight  # noqa: F401
+from runs import ROOT
+
+pytestmark = pytest.mark.expensive
+SHORT = {"max_steps": 1, "vis_every": 0}
+
+
+def on_nodes(lab, *commands: list, code: int | None, faults: dict | None = None) -> list[str]:
+    """Runs one rank for each command, in the folders 0, 1 ...; returns their outputs."""
+    store = torch.distributed.TCPStore("127.0.0.1", 0, is_master=True)  # as torchrun provides it
+    env = {"WORLD_SIZE": str(len(commands)), "LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1"}
+    env |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(store.port), "GLOO_SOCKET_IFNAME": "lo"}
+    env |= {"TORCHELASTIC_USE_AGENT_STORE": "True", "TORCHELASTIC_RESTART_COUNT": "0"}
+    nodes = []
+    try:
+        for rank, command in enumerate(commands):
+            folder = lab.folder / str(rank)
+            how = {"output": folder / "out", "cwd": folder, "faults": faults, "RANK": str(rank)}
+            nodes.append(forks.start(*command, **how, **env))
+        return [node.end(code, 300) for node in nodes]
+    finally:
+        for node in nodes:
+            if node.running():
+                node.kill()
+
+
+def command(lab, *options: dict, data: Path | None = None) -> list:
+    script, flag, file, *rest = lab.words("run", SHORT, *options, ranks=2, data=data)
+    return [ROOT / script, flag, ROOT / file, *rest]
+
+
+def assert_refused(lab, first: list, second: list, named: str) -> None:
+    errors = [output.splitlines()[-1] for output in on_nodes(lab, first, second, code=2)]
+    assert errors[0] == errors[1] and errors[0].startswith("error: ")
+    assert named in errors[0] and "rank 1" in errors[0]
+    assert not (lab.folder / "run").exists()
+
+
+# ------------------------------------------------------------------------------ ranks that differ
+
+
+@only("lbm")
+@pytest.mark.parametrize(
+    "option", [{"seed": 1}, {"lr": 0.1}, {"save_every": 5}, {"total_batch_size": 4}], ids=str
+)
+def test_another_option_is_named_before_anything_is_written(lab, option):
+    assert_refused(lab, command(lab), command(lab, option), *option)
+
+
+@only("lbm")
+def test_a_node_without_validation_is_refused(lab):
+    assert_refused(lab, command(lab, lab.system.validate), command(lab), "val")
+
+
+@only("lbm")
+def test_an_edited_file_is_named(lab):
+    ignore = shutil.ignore_patterns("*.safetensors", "__pycache__")
+    for name in ("lbm", "common"):
+        shutil.copytree(ROOT / name, lab.folder / "1" / name, ignore=ignore)
+    with open(lab.folder / "1/lbm/loss.py", "a") as file:
+        file.write("SCALE = 2\n")
+    assert_refused(lab, command(lab), ["lbm/train.py", *command(lab)[1:]], "lbm/loss.py")
+
+
+OWN_SET = """
+import numpy as np
+class Slopes:
+    def __len__(self):
+        return 4
+    def __getitem__(self, index):
+        rows = np.mgrid[0:48, 0:64][0]
+        image = np.random.default_rng(index).integers(0, 256, (48, 64, 3), np.uint8)
+        camera = [[60, 0, 31.5], [0, 60, 23.5], [0, 0, 1]]
+        return dict(image=image, depth={} + rows / 48, intrinsics=camera)
+"""
+
+
+@only("moge")
+def test_an_edited_file_of_a_data_set_is_named(lab):
+    for rank in (0, 1):
+        (lab.folder / str(rank)).mkdir()
+        (lab.folder / str(rank) / "mine.py").write_text(OWN_SET.format(2 + rank))
+    words = command(lab, {"data.datasets.0.path": "mine.py:Slopes"})
+    assert_refused(lab, words, words, "mine.py")
+
+
+@only("lbm")
+def test_other_initial_weights_are_refused(lab, straight):
+    starts = [{"init": straight() / f"checkpoint/{step:08d}.pt"} for step in (1, STEPS)]
+    assert_refused(lab, *(command(lab, start) for start in starts), "init")
+
+
+@each("lbm")
+def test_every_trainer_finds_an_incomplete_copy_of_its_data(lab):
+    count = len(list(lab.data.glob(lab.system.samples)))
+    copy = lab.system.pruned(lab.data, lab.folder / "copy", count - 1)
+    assert_refused(lab, command(lab), command(lab, data=copy), "data")
+
+
+@each("moge", repeated=())
+def test_every_trainer_takes_a_copy_of_its_data_at_another_path(lab):
+    """Each machine may also have its own number of workers."""
+    copy = shutil.copytree(lab.data, lab.folder / "copy")
+    for steps in (1, 2, 2):  # it trains, resumes, and reports
+        options = lab.system.validate | {"max_steps": steps}
+        first, second = command(lab, options), command(lab, options, {"workers": 1}, data=copy)
+        output, _ = on_nodes(lab, first, second, code=0)
+    assert "already finished at step 2" in output and "WARNING" not in output
+    assert not (lab.folder / "run/earlier_1").exists()
+
+
+# ------------------------------------------------------------------------------ on their way
+
+
+@only("lbm")
+def test_nodes_without_a_shared_workspace_train_and_are_told_that_they_cannot_resume(lab):
+    words = command(lab, lab.system.validate, {"workspace": "run", "val.first": "true"})
+    output, _ = on_nodes(lab, words, words, code=0)
+    assert "shared disk" in output and runs.checkpoint(lab.folder / "0/run", 1)["step"] == 1
+    assert not list((lab.folder / "1").rglob("*.pt"))
+    assert "disk" in on_nodes(lab, words, words, code=2)[0]
+
+
+@only("lbm")
+def test_when_one_node_is_preempted_all_save_and_none_exits_with_0(lab):
+    words = command(lab, {"max_steps": STEPS, "save_every": 0})
+    stop = {"signal": {"step": 1, "rank": 1, "numbers": [signal.SIGTERM]}}
+    outputs = on_nodes(lab, words, words, code=143, faults=stop)
+    assert lab.newest("run") == 2 and "Traceback" not in "".join(outputs)
+
+
+@only("lbm")
+def test_a_dead_node_ends_the_other_with_one_line(lab):
+    words = command(lab, {"max_steps": STEPS})
+    death = {"signal": {"step": 1, "rank": 1, "numbers": [signal.SIGKILL]}}
+    output, _ = on_nodes(lab, words, words, code=None, faults=death)
+    assert "another process has exited" in output.splitlines()[-1] and "Traceback" not in output
+    assert lab.newest("run") == 1
