@@ -30,12 +30,9 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from bench.estimate import narrow_kernels, seconds_by_line
 from bench.generated import Code, build, generating
 from bench.imagined_gpu import Probe, imagined, imagined_ranks, start, to_gpu
-from bench.recipes import RECIPES, configured_step, read_config, recipe_words
+from bench.recipes import RECIPES, Trained, configured_step, read_config, recipe_words
 from common import config, dist
 from common.config import Config
-from common.state import TrainState
-from lbm.nets.deform_attn import describe_kernel
-from lbm.training.cuda_graphs import capture_step
 
 # Merely to enable cuDNN's attention would leave it behind the others on most cards
 _CUDNN_FIRST = [SDPBackend.CUDNN_ATTENTION, SDPBackend.FLASH_ATTENTION]
@@ -44,7 +41,7 @@ _CUDNN_FIRST += [SDPBackend.EFFICIENT_ATTENTION, SDPBackend.MATH]
 
 def imagine(
     system: str, cfg: Config, ranks: int = 1, lines: Counter | None = None, launches: bool = False
-) -> tuple[Probe, TrainState]:
+) -> tuple[Probe, Trained]:
     """What an eager step needs on an imagined GPU, in the first of `ranks` processes, and what
     trains. lines, launches: see Probe.
     """
@@ -73,7 +70,7 @@ def asks_to_compile(cfg: Config) -> bool:
     return cfg.compile in (True, "on")
 
 
-def _probe_step(step, state: TrainState, probe: Probe) -> Probe:
+def _probe_step(step, state: Trained, probe: Probe) -> Probe:
     for parameter in state.model.parameters():
         if parameter.requires_grad:
             parameter.grad = torch.zeros_like(parameter)
@@ -125,15 +122,10 @@ def _count(system: str, cfg: Config, ranks: int, args) -> tuple[dict[str, float]
 def measure(system: str, cfg: Config, cudnn_attention: bool = False) -> dict[str, float]:
     """Seconds of a step on the GPU, and its peak memory, with all that train.py sets for speed."""
     torch.backends.cudnn.benchmark = system in ("lbm", "stereo", "mvdiff")
-    step, state, batch = configured_step(system, cfg, "cuda", compiling=True)
+    step, _, batch = configured_step(system, cfg, "cuda", compiling=True)
     for key, value in batch.items():
         if isinstance(value, torch.Tensor):
             batch[key] = value.pin_memory()
-    if system == "lbm":
-        print(describe_kernel(cfg.model.msda, torch.device("cuda", torch.cuda.current_device())))
-    if system == "lbm" and cfg.cuda_graphs:
-        sizes = cfg.batch_size, cfg.data.frames, cfg.data.points
-        print(capture_step(state.model, *sizes, state.dtype), flush=True)
     with sdpa_kernel(_CUDNN_FIRST, set_priority=True) if cudnn_attention else nullcontext():
         for _ in range(3):
             step()

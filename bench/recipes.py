@@ -8,11 +8,11 @@ data.
 
 import importlib
 import math
-import signal
 import sys
 from collections.abc import Callable, Iterable
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import NamedTuple
 
 import torch
@@ -20,25 +20,19 @@ from torch import Tensor, nn
 
 from bench.imagined_gpu import imagined_ranks
 from common import data, dist, optim
-from common.config import Config
 from common.log import Logger
-from common.runtime.system import stop_signals
-from common.state import TrainState
-from common.zoo.lora import add_lora, frozen_layers
-from lbm.model import LBM
+from common.options.values import Options
+from common.skips import Skips
 from lbm.nets.deform_attn import describe_kernel
-from moge.training.preserve import has_output
-from moge.weights import build_model as build_moge
+from moge.training import preserve as moge_preserve
 from mvdiff.model import Frozen
 from mvdiff.nets.clip import CLIPVision
 from mvdiff.nets.diffusion import Diffusion
 from mvdiff.nets.vae import AutoencoderKL
-from mvdiff.weights import build_unet
-from pi3.dataset import prepare
 from pi3.nets.segformer import SegFormer
+from pi3.training import preserve as pi3_preserve
 from pi3.training.pi3x_conditions import NAMES
-from pi3.weights import build_model as build_pi3
-from stereo.weights import build_model as build_stereo
+from pi3.training.sharding import shard
 
 ROOT = Path(__file__).resolve().parents[1]
 
@@ -93,14 +87,16 @@ SMALL = {
 
 
 # ------------------------------------------------------------------------------ parts
-# The network of a training, a micro-batch with random content, as its loader gives it, and the
-# other arguments of its train_step. move: brings a module to the device.
+# The arguments of a train.py's build_model, a micro-batch with random content, as its loader gives
+# it, and the other arguments of its train_step. move: brings a module to the device.
 
 Move = Callable[[nn.Module], nn.Module]
-Parts = tuple[nn.Module, dict, dict]
+Parts = tuple[dict, dict, dict]
+# As the checkpoint of a resumed run, it keeps build_model from reading any initial weights
+_NO_WEIGHTS = {"about": {}, "optimizers": [{"param_groups": []}]}
 
 
-def lbm(cfg: Config, move: Move, log: Logger) -> Parts:
+def lbm(cfg: Options, move: Move) -> Parts:
     """Clips at the network's size, all points queried in the first frame."""
     batch, frames, points = cfg.batch_size, cfg.data.frames, cfg.data.points
     height, width = cfg.model.input_size
@@ -112,10 +108,10 @@ def lbm(cfg: Config, move: Move, log: Logger) -> Parts:
         "visible": torch.ones(batch, frames, points, dtype=torch.bool),
         "valid": torch.ones(batch, points, dtype=torch.bool),
     }
-    return LBM(**cfg.model, checkpointing=cfg.checkpointing), tensors, {"total_steps": 1000}
+    return {"dataset": None}, tensors, {}
 
 
-def stereo(cfg: Config, move: Move, log: Logger) -> Parts:
+def stereo(cfg: Options, move: Move) -> Parts:
     """Pairs of the largest size of the config."""
     width, height = _largest_size(cfg, multiple=32)
     tensors = {
@@ -125,10 +121,10 @@ def stereo(cfg: Config, move: Move, log: Logger) -> Parts:
         "disparity_mask": torch.ones(cfg.batch_size, height, width, dtype=torch.bool),
         "label": torch.zeros(cfg.batch_size, dtype=torch.int64),
     }
-    return build_stereo(cfg, log), tensors, {}
+    return {}, tensors, {}
 
 
-def moge(cfg: Config, move: Move, log: Logger) -> Parts:
+def moge(cfg: Options, move: Move) -> Parts:
     """Images of the largest size, with the most tokens, as of a synthetic data set."""
     batch = cfg.batch_size
     width, height = _largest_size(cfg)
@@ -143,10 +139,10 @@ def moge(cfg: Config, move: Move, log: Logger) -> Parts:
         "label_type": ["synthetic"] * batch,
         "is_metric": torch.ones(batch, dtype=torch.bool),
     }
-    return build_moge(cfg), tensors, {}
+    return {}, tensors, {}
 
 
-def pi3(cfg: Config, move: Move, log: Logger) -> Parts:
+def pi3(cfg: Options, move: Move) -> Parts:
     """The most images, in the largest samples that allow it, at the largest size; and the network
     that finds the sky.
     """
@@ -175,12 +171,11 @@ def pi3(cfg: Config, move: Move, log: Logger) -> Parts:
             "units": torch.ones(shape[0], 2),
             "pose_noise": torch.eye(4).repeat(*shape, 1, 1),
         }
-    segformer = move(SegFormer()) if cfg.model.train_conf and cfg.sky.ckpt else None
-    ready = partial(prepare, cfg=cfg, segformer=segformer)
-    return build_pi3(cfg), tensors, {"ready": ready, "total_steps": 1000}
+    sky = move(SegFormer()) if cfg.model.train_conf and cfg.sky.ckpt else None
+    return {}, tensors, {"sky": sky}
 
 
-def mvdiff(cfg: Config, move: Move, log: Logger) -> Parts:
+def mvdiff(cfg: Options, move: Move) -> Parts:
     """Renderings of objects, and the frozen networks of the published size."""
     batch, views, side = cfg.batch_size, cfg.model.num_views, cfg.data.resolution
     domains = 2 if cfg.data.pred_type == "joint" else 1
@@ -194,12 +189,12 @@ def mvdiff(cfg: Config, move: Move, log: Logger) -> Parts:
         "is_normal": torch.ones(batch, domains, dtype=torch.bool),
     }
     options = {key: value for key, value in cfg.model.items() if value not in (None, [])}
-    cfg.warmup_steps = cfg.warmup_steps or 0  # train.py takes null for a share of its steps
+    pipeline = SimpleNamespace(unet_config=options, check=lambda unet: None)
     frozen = move(Frozen(AutoencoderKL(), CLIPVision(), Diffusion()))
-    return build_unet(options, cfg, {}, log), tensors, {"frozen": frozen, "total_steps": 1000}
+    return {"pipeline": pipeline}, tensors, {"frozen": frozen}
 
 
-def _largest_size(cfg: Config, multiple: int = 1) -> list[int]:
+def _largest_size(cfg: Options, multiple: int = 1) -> list[int]:
     """[width, height]: the largest of `data.image_sizes`, or a square of the largest area."""
     if cfg.data.image_sizes:
         return max(cfg.data.image_sizes, key=math.prod)
@@ -216,11 +211,11 @@ PARTS = {"lbm": lbm, "stereo": stereo, "moge": moge, "pi3": pi3, "mvdiff": mvdif
 # ------------------------------------------------------------------------------ steps
 
 
-def read_config(system: str, words: Iterable[str], gpus: int = 1) -> Config:
+def read_config(system: str, words: Iterable[str], gpus: int = 1) -> Options:
     """The configuration of `python SYSTEM/train.py WORDS` on so many GPUs, for a step without any
     files.
     """
-    cfg = importlib.import_module(f"{system}.train").parse([*ALONE[system], *words])
+    cfg = importlib.import_module(f"{system}.command_line").parse([*ALONE[system], *words])
     if cfg.total_batch_size is not None:
         with imagined_ranks(gpus):
             data.fit_accumulation(cfg)
@@ -233,46 +228,65 @@ def recipe_words(name: str) -> list[str]:
     return ["--config", str(ROOT / recipe.system / "configs" / recipe.file)]
 
 
+class Trained(NamedTuple):
+    """What a step changes or reads, for those who count its memory."""
+
+    model: nn.Module
+    optimizer: torch.optim.Optimizer
+    ema: nn.Module | None
+    teacher: nn.Module | None
+    dtype: torch.dtype | None  # of autocast
+
+
 def configured_step(
-    system: str, cfg: Config, device, move: Move | None = None, compiling: bool = False
-) -> tuple[Callable[[], object], TrainState, dict]:
+    system: str, cfg: Options, device, move: Move | None = None, compiling: bool = False
+) -> tuple[Callable[[], object], Trained, dict]:
     """(a function that makes a step of a training, what it trains, its batch on the CPU).
 
     compiling: follow `cfg.compile`, as train.py does.
     """
     train = importlib.import_module(f"{system}.train")
     move = move or (lambda module: module.to(device))
-    log = Logger("unused", main=False)
-    model, batch, options = PARTS[system](cfg, move, log)
+    log = Logger("unused", unit="image" if system == "pi3" else "sample")
+    log.text = partial(print, file=sys.stderr)
+    arguments, batch, options = PARTS[system](cfg, move)
     batch |= {"position": torch.arange(cfg.batch_size), "bad": []}
-    if cfg.lora and system in ("lbm", "moge", "pi3"):  # the other two are built with it
-        idle = frozen_layers(model, cfg.lora_layers, {}, log.text)
-        add_lora(model, cfg.lora, cfg.lora_layers, idle, batch_statistics=False)
-    model = move(model).train()
+    model = move(train.build_model(cfg, _NO_WEIGHTS, **arguments, log=log))
+    ema = optim.make_ema(model) if cfg.get("ema") else None
     teacher = _teacher(system, model, cfg)
-    sharded = system == "pi3" and train.shard(model, cfg)
-    state = train.build_state(model, cfg, log)
-    state.teacher = teacher
     if system == "pi3":
-        options["teacher"] = teacher
+        shard(model, cfg)
+    optimizer = train.build_optimizer(model, cfg)
+    device = next(model.parameters()).device
+    dtype = dist.autocast_dtype(cfg.amp, device)
+    scaler = torch.amp.GradScaler(device.type, enabled=dtype == torch.float16)
+
+    if "ema" in cfg:
+        options["ema"] = ema
+    if system == "moge" and teacher:
+        options["teacher"] = moge_preserve.Teacher(teacher, [], cfg)
+    if system == "pi3" and teacher:
+        options["teacher"] = pi3_preserve.Teacher(teacher)
     if system == "mvdiff":
-        options["frozen"].cast(state.dtype)
+        options["frozen"].cast(dtype)
     if system == "lbm":  # tries the kernels before the first step, as train.py does
-        describe_kernel(cfg.model.msda, next(model.parameters()).device)
+        describe_kernel(cfg.model.msda, device)
+    getattr(train, "set_training_mode", lambda *_: model.train())(model, cfg)
     if compiling:
-        train.compile_regions(state, cfg, partial(print, file=sys.stderr))
-    for number in stop_signals():  # nobody reads here that a run should stop
-        signal.signal(number, signal.SIG_DFL)
-    net = model if sharded else dist.parallel(model, torch.device(device))
-    options |= {"micro_batches": [batch] * cfg.accumulation, "state": state, "cfg": cfg, "step": 0}
-    return partial(train.train_step, net, **options), state, batch
+        train.speed_up(model, cfg, *[dtype] * (system == "lbm"), log)
+    net = train.distribute(model, cfg)
+    options |= {"batches": [batch] * cfg.accumulation, "optimizers": [optimizer], "scaler": scaler}
+    options |= {"skips": Skips(cfg.max_bad_steps, log), "step": 0, "total_steps": 1000}
+    step = partial(train.train_step, net, cfg=cfg, log=log, **options)
+    return step, Trained(model, optimizer, ema, teacher, dtype), batch
 
 
-def _teacher(system: str, model: nn.Module, cfg: Config) -> nn.Module | None:
+def _teacher(system: str, model: nn.Module, cfg: Options) -> nn.Module | None:
     """That of a fine-tuning, as if the data had no unit. Sets `cfg.preserve`."""
     outputs = []
     if system == "moge":
-        outputs = [name for name in ("mask", "normal", "metric_scale") if has_output(model, name)]
+        names = "mask", "normal", "metric_scale"
+        outputs = [name for name in names if moge_preserve.has_output(model, name)]
     is_pi3x = system == "pi3" and cfg.model.network == "pi3x" and not cfg.conf_freeze
     if is_pi3x and cfg.init != "official":  # Pi3 has no scale to preserve
         outputs = ["metric_scale"]
