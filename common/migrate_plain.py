@@ -14,6 +14,7 @@ from . import checkpoint, config, dist
 from .checkpoint import State
 from .options.values import Options
 
+EARLIER = "0.22 or earlier"  # the version in the record of a migrated run
 _Recipe = dict[str, Any]
 _SAME_NAME = ["steps", "batch_size", "accumulation", "grad_clip", "seed", "checkpointing"]
 _SAME_NAME += ["ema_decay"]
@@ -50,7 +51,7 @@ def load_plain(workspace: Path, cfg: Options) -> State:
 
     total_batch_size = options.batch_size * options.accumulation * dist.world_size()
     run = {"options": config.plain(options), "asked": config.plain(asked), "sources": {}}
-    run |= {"files": [], "checkpoint": "latest", "version": "0.22 or earlier"}
+    run |= {"files": [], "checkpoint": "latest", "version": EARLIER}
     return {
         "model": saved["model"] | saved.get("trained", {}),
         "ema": saved["model"],

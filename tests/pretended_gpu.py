@@ -2,12 +2,12 @@
 
     python tests/pretended_gpu.py [--card h100|t4] ARGUMENTS OF PYTHON
 
-    python tests/pretended_gpu.py lbm/plain.py DATA OUT --tiny --steps 2
+    python tests/pretended_gpu.py lbm/train.py --config lbm/configs/tiny.yaml --steps 2
     python tests/pretended_gpu.py --card t4 moge/infer.py ...        a card without bfloat16
     python tests/pretended_gpu.py -m torch.distributed.run --nproc_per_node 2 pi3/train.py ...
     TRITON_INTERPRET=1 python tests/pretended_gpu.py lbm/eval.py ... with lbm's Triton kernel
 
-In a test, `runs.run("lbm/plain.py", ..., gpu="h100")` does the same and starts within a second.
+In a test, `runs.run("lbm/train.py", ..., gpu="h100")` does the same and starts within a second.
 There is one card, which several ranks share. Python processes that the script starts have it too.
 
 The process loads the CUDA runtime of bench/imagined/, whose device memory is the host's, and

@@ -31,10 +31,11 @@ from bench import plan
 from bench.bench import _probe_step
 from bench.imagined_gpu import Probe, imagined, imagined_ranks, replace, start, to_gpu
 from bench.recipes import RECIPES, SMALL, configured_step, read_config, recipe_words
-from common import data, dist, validation
+from common import checkpoint, data, dist, validation
 from lbm.eval import MEMORY_SIZE
 from mvdiff.augment import compose
 from mvdiff.model import sampler
+from pi3.dataset import prepare
 from pi3.inference.network import predict
 from pi3.inference.settings import validation_size
 from pi3.training.pi3x_loss import total_loss
@@ -52,7 +53,7 @@ OWN = {  # the options of docs/planning.md
     " --accumulation 6 --model.checkpoint_heads",
     "mvdiff-own": "--config mvdiff/configs/own.yaml --init official",
 }
-COLUMNS = ["step", "previews", "validation", "resuming", "final", "blend", "full HD"]
+COLUMNS = ["step", "previews", "validation", "resuming", "blend", "full HD"]
 COLUMNS += ["kept", "gradients", "ema", "weights"]
 
 # ------------------------------------------------------------------------------ forward passes
@@ -68,14 +69,14 @@ def lbm(model, cfg, dtype, options: dict) -> Calls:
         longer = model.for_inference(cfg.val.memory_size or MEMORY_SIZE[cfg.val.dataset])
         longer.inference(video[:, :3], torch.zeros(1, 256, 3, device="cuda"))
 
-    return {"validation": track, "final": track}
+    return {"validation": track}
 
 
 def stereo(model, cfg, dtype, options: dict) -> Calls:
     def pair(width: int, height: int) -> Callable:
         return partial(match, model, *image(2, 3, height, width), iters=2, dtype=dtype)
 
-    calls = dict.fromkeys(["validation", "final"], pair(960, 540))
+    calls = {"validation": pair(960, 540)}
     return calls | {"previews": pair(*cfg.data.image_sizes[0]), "full HD": pair(1920, 1080)}
 
 
@@ -108,14 +109,10 @@ def pi3(model, cfg, dtype, options: dict) -> Calls:
             "in_metres": torch.ones(1, dtype=torch.bool),
             "sequence": ["random"],
         }
-        batch = options["ready"](data.to_device(batch, torch.device("cuda")))
+        batch = prepare(data.to_device(batch, torch.device("cuda")), cfg, options["sky"])
         total_loss(predict(model, batch["images"], dtype), batch, cfg.loss, cfg.conf_target)
 
-    def final() -> None:  # the most views of training/refinement_ablation.py
-        width, height = cfg.data.resolution or (504, 504)
-        predict(model, image(1, 10, 3, height, width, device="cuda").float() / 255, dtype)
-
-    return {"validation": validate, "final": final}
+    return {"validation": validate}
 
 
 def mvdiff(model, cfg, dtype, options: dict) -> Calls:
@@ -123,14 +120,14 @@ def mvdiff(model, cfg, dtype, options: dict) -> Calls:
         count = cfg.val.batch_size
         batch = {
             key: value.new_zeros(count, *value.shape[1:], device="cuda")
-            for key, value in options["micro_batches"][0].items()
+            for key, value in options["batches"][0].items()
             if isinstance(value, torch.Tensor)
         }
         batch |= compose(batch) | {"seed": np.arange(count)}
         options["frozen"].diffusion.prediction_type = "v_prediction"  # epsilon's check needs values
         sampler(model, options["frozen"], 1, guidance, cfg.val.eta, dtype)(batch)
 
-    calls = dict.fromkeys(["previews", "final"], partial(generate, max(cfg.val.guidance)))
+    calls = {"previews": partial(generate, max(cfg.val.guidance))}
     return calls | {"validation": partial(generate, cfg.val.guidance[0])}
 
 
@@ -148,8 +145,12 @@ def validation_of(model: nn.Module) -> validation.Validation:
     """One that can score a file and blend once, within `stored_weights`."""
     made = object.__new__(validation.Validation)
     made.model = model
-    made.checkpoints = SimpleNamespace(folder=Path())
-    made.progress = SimpleNamespace(allowed=1, scores={}, lost=lambda _: 2, forgets=lambda _: False)
+    made.workspace = SimpleNamespace(wait=lambda: True)
+    made.log = SimpleNamespace(text=lambda line: None)
+    made.cfg = SimpleNamespace(val=SimpleNamespace(keep_within=1))
+    made.folder = mock.MagicMock()  # every file exists
+    made.scores = {1: {}}
+    made._lost = lambda step, name: -1 if name == "own" else 2 * (step == 1)
     return made
 
 
@@ -158,7 +159,7 @@ def stored_weights(model: nn.Module):
     stored = {key: torch.empty(it.shape, dtype=it.dtype) for key, it in model.state_dict().items()}
     return replace(
         [
-            (validation, "read_tensors", lambda path: (stored, {})),
+            (checkpoint, "read", lambda path: {"model": stored}),
             (dist, "from_first", lambda tensors: tensors),
             (dist, "gather", lambda value: [value]),
         ]
@@ -183,12 +184,12 @@ def after_step(probe: Probe, model: nn.Module, calls: Calls) -> dict[str, int]:
     with stored_weights(model), probe:
         for phase, call in (calls | {"resuming": calls["validation"]}).items():
             probe.peak = probe.now
-            with scoring._evaluating(Path("best.pt") if phase in ("resuming", "final") else None):
+            with scoring._evaluating(Path("best.pt") if phase == "resuming" else None):
                 run(call)
             peaks[phase] = probe.peak
         probe.peak = probe.now
-        scoring.run_blend = lambda share: run(calls["validation"])
-        scoring.blend(1)
+        scoring.run = lambda share: run(calls["validation"])
+        scoring._blend()
     return peaks | {"blend": probe.peak}
 
 

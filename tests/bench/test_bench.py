@@ -357,10 +357,11 @@ def test_advice_on_turning_checkpointing_off(need, answer):
 
 def test_the_frozen_networks_of_mvdiff_are_counted_in_the_dtype_of_the_training(monkeypatch):
     frozen = mock.MagicMock()
-    parts = lambda *_: (torch.nn.Linear(1, 1), {}, {"frozen": frozen})
+    parts = lambda *_: ({}, {}, {"frozen": frozen})
     monkeypatch.setitem(recipes.PARTS, "mvdiff", parts)
-    monkeypatch.setattr("mvdiff.train.build_state", lambda *_: mock.Mock(dtype=torch.bfloat16))
-    configured_step("mvdiff", read_config("mvdiff", []), "cpu")
+    monkeypatch.setattr("mvdiff.train.build_model", lambda *_, **__: torch.nn.Linear(1, 1))
+    monkeypatch.setattr("mvdiff.train.build_optimizer", lambda *_: None)
+    configured_step("mvdiff", read_config("mvdiff", ["amp=bf16"]), "cpu")
     frozen.cast.assert_called_once_with(torch.bfloat16)
 
 

@@ -395,7 +395,7 @@ def test_the_published_networks_are_built_without_a_download(
     monkeypatch.setattr(torch.hub, "download_url_to_file", download)
     monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "hub"))
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
-    monkeypatch.setattr(train, "build_state", built)
+    monkeypatch.setattr(train, "build_optimizer", built)
     monkeypatch.setattr(sys, "argv", [*words, "workers=0", *SHALLOW.get(system, "").split()])
     with NoRandomInit(), pytest.raises(Built):
         train.main()

@@ -41,7 +41,7 @@ def command(system: str, version: str, home) -> list[str]:
     data = json.loads((place / "plain.json").read_text())["data"]
     data = shutil.copytree(HERE / "data", home / "data") / data
     words = ON_THE_STORED_DATA.get(system, "--data {}").format(data)
-    words += f" --workspace {home}/plain workers=0 log_every=1 amp=off"
+    words += f" --workspace {home}/plain workers=0 log_every=1 amp=off steps=6"
     words += f" {SIZES[system]}" * (version == "776e621")
     return [f"{system}/train.py", *words.split()]
 
@@ -74,12 +74,22 @@ def test_a_run_goes_on_with_its_weights_moments_and_recipe(system, version, tmp_
 
     if recipe := old.get("recipe"):
         cfg = config.read(run / "config.yaml")
-        for key in ("steps", "batch_size", "seed"):
+        for key in ("batch_size", "seed"):
             assert cfg[key] == recipe[key]
         assert new["param_groups"][0]["initial_lr"] == recipe["lr"]
     assert "resumed at step 3" in runs.script(*words, "max_steps=4")
     assert read_weights(run)[1]["step"] == 4  # the folder now stands for the new weights
     assert file_in(run).read_bytes() == content
+
+
+@pytest.mark.expensive
+@pytest.mark.parametrize("system", ["lbm", "mvdiff"])
+def test_a_finished_run_keeps_its_length_and_weights(system, tmp_path):
+    words = command(system, "13f0513", tmp_path)
+    words.remove("steps=6")
+    assert "already finished at step 2" in runs.script(*words)
+    old = torch.load(file_in(tmp_path / "plain"), weights_only=True)
+    assert runs.difference(read_weights(tmp_path / "plain/checkpoint")[0], old["model"]) == []
 
 
 @pytest.mark.expensive

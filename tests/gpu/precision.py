@@ -42,7 +42,7 @@ def losses_of(train, arguments: dict, dtype: torch.dtype | None) -> dict[str, to
     def stop(*args, **options):
         raise Reached(total_loss(*args, **options))
 
-    arguments["state"].dtype = dtype
+    arguments["cfg"].amp = {None: "off", torch.bfloat16: "bf16", torch.float16: "fp16"}[dtype]
     if "frozen" in arguments:
         arguments = arguments | {"frozen": copy.deepcopy(arguments["frozen"]).cast(dtype)}
     torch.manual_seed(0)
@@ -56,7 +56,7 @@ def losses_of(train, arguments: dict, dtype: torch.dtype | None) -> dict[str, to
 
 def gradients_of(train, arguments: dict, dtype: torch.dtype | None) -> dict[str, torch.Tensor]:
     """{term: its gradient for all parameters}. In fp16 with the scale that GradScaler finds."""
-    parameters = [it for it in arguments["state"].model.parameters() if it.requires_grad]
+    parameters = [it for it in arguments["net"].parameters() if it.requires_grad]
 
     def gradient(loss):
         parts = torch.autograd.grad(loss, parameters, retain_graph=True, materialize_grads=True)
@@ -87,10 +87,10 @@ def keep_first_choice(relu: torch.nn.ReLU) -> None:
 def main() -> None:
     train = import_module(f"{sys.argv.pop(1)}.train")
     arguments = first_step(train)
-    assert next(arguments["state"].model.parameters()).is_cuda
+    assert next(arguments["net"].parameters()).is_cuda
     # The same holds for the ReLUs behind the pooling in Pi3's camera head, which see one vector per
     # view: a single unit that crossed zero took the cosine of `rotation` from 1.000 to 0.762.
-    for name, layer in arguments["state"].model.named_modules():
+    for name, layer in arguments["net"].named_modules():
         if name.startswith("camera_head.more_mlps") and isinstance(layer, torch.nn.ReLU):
             keep_first_choice(layer)
     exact = gradients_of(train, arguments, None)

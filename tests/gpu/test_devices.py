@@ -33,11 +33,11 @@ def test_a_step_makes_its_tensors_where_its_inputs_are(name, train, tmp_path):
     """
     bad = {"rank": 0, "steps": [1]}
     output = train("run", {"max_steps": 3}, foreign_device=True, loss=bad)
-    assert "non-finite loss or gradient at step 1, " in output
+    assert "non-finite loss or gradient at step 2, " in output
     for part in SYSTEMS[name].parts:
         first, second = (checkpoint(tmp_path / "run", step, part) for step in (1, 2))
         if part == "optimizer":
-            places = difference(first["optimizer"]["state"], second["optimizer"]["state"])
+            places = difference(*(it["optimizers"][0]["state"] for it in (first, second)))
         else:
             places = difference(first["model"], second["model"])
         # Nothing reads num_batches_tracked
@@ -55,6 +55,6 @@ def test_a_default_device_changes_no_bit(name, train, tmp_path):
     train("foreign", {"max_steps": 2}, foreign_device=True)
     for part in SYSTEMS[name].parts:
         runs = (checkpoint(tmp_path / folder, 2, part) for folder in ("foreign", "plain"))
-        assert difference(*runs) == []
+        assert [it for it in difference(*runs) if not it.startswith(".run.")] == []
     loss = lambda workspace: [row["loss/loss"] for row in metrics(tmp_path / workspace).values()]
     assert len(loss("plain")) == 2 and loss("foreign") == loss("plain")

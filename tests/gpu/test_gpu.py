@@ -8,7 +8,6 @@ import math
 import shutil
 import sys
 from functools import partial
-from importlib import import_module
 from unittest.mock import MagicMock
 
 import forks
@@ -17,7 +16,6 @@ import pytest
 import runs
 import test_fine_tuning
 import test_notebook
-import test_plain
 import test_readme
 import test_small
 import torch
@@ -143,7 +141,7 @@ def test_training_validates_draws_saves_and_resumes(name, card, train, tmp_path)
     runs.same_end(tmp_path / "again", folder, last, but=runs.STARTED_FROM)
     if name == "moge":  # the same command once more scores best.pt on the device
         output = train(name, card, SYSTEMS[name].validate, options)
-        assert "the run already finished" in output and "re-evaluating" not in output
+        assert "already finished" in output and "have changed" not in output
 
 
 @pytest.mark.expensive
@@ -151,7 +149,7 @@ def test_training_validates_draws_saves_and_resumes(name, card, train, tmp_path)
 def test_two_ranks(name, train, tmp_path):
     """They share the card. stereo's batch statistics are those of both."""
     train(name, "h100", {"max_steps": 1}, ranks=2)
-    assert "x 2 processes" in log_of(tmp_path / "run")
+    assert "; 2 processes" in log_of(tmp_path / "run")
 
 
 @cases(mvdiff="h100")
@@ -259,7 +257,6 @@ NO_MMCV = "not mmcv (ModuleNotFoundError: No module named 'mmcv')"
 def test_one_line_names_the_kernel(options, interpret, line, train, tmp_path):
     output = train("lbm", "h100", ONE_POINT, options, TRITON_INTERPRET=interpret)
     assert output.count("attention kernel") == 1
-    assert ("does not make runs bit-identical" in output) == ("deterministic" in options)
     assert f"attention kernel: {line}" in (tmp_path / "run" / "log.txt").read_text()
 
 
@@ -300,17 +297,6 @@ def test_lbm_says_what_cuda_graphs_need():
 
 
 # ------------------------------------------------------------------------------ the other scripts
-
-
-@cases(lbm="h100")
-def test_plain_training(name, card, tmp_path, tmp_path_factory):
-    data = runs.generated(tmp_path_factory, name, *test_plain.SYNTH[name].split())
-    samples = data / {"lbm": "movi_f", "stereo": "train"}.get(name, "")
-    run(f"{name}/plain.py", samples, tmp_path, "--tiny", "--steps", 1, gpu=card, timeout=800)
-    weights = tmp_path if name == "mvdiff" else tmp_path / "model.pt"
-    model = import_module(f"{name}.weights").load_model(weights)
-    network = model.unet if name == "mvdiff" else model
-    assert all(parameter.isfinite().all() for parameter in network.parameters())
 
 
 INFER = {

@@ -6,8 +6,8 @@ from unittest.mock import MagicMock
 
 import pytest
 import torch
-from runs import run
-from test_common_validation import Run
+from systems import SYSTEMS, tiny_data
+from runs import run, script
 
 from common import dist
 from common.export import OnnxFile
@@ -18,9 +18,12 @@ CPU, CUDA = "CPUExecutionProvider", "CUDAExecutionProvider"
 START = """
 import os, sys, torch
 from common import dist
+from common.config import Config
 
 os.environ.pop("CUBLAS_WORKSPACE_CONFIG", None)
-dist.start(deterministic=sys.argv[1] == "True")
+device = dist.start()
+if sys.argv[1] == "True":
+    dist.set_backend(Config({"amp": "off", "allow_tf32": None, "deterministic": True}), device)
 print("tf32:", torch.backends.cuda.matmul.allow_tf32, torch.backends.cudnn.allow_tf32)
 print("workspace:", os.environ.get("CUBLAS_WORKSPACE_CONFIG"))
 """
@@ -28,9 +31,8 @@ print("workspace:", os.environ.get("CUBLAS_WORKSPACE_CONFIG"))
 
 @pytest.mark.parametrize("deterministic, workspace", [(False, None), (True, ":4096:8")])
 def test_a_script_starts_without_tf32(deterministic, workspace, root, tmp_path):
-    script = tmp_path / "start.py"
-    script.write_text(START)
-    output = run(script, deterministic, gpu="h100", PYTHONPATH=str(root))
+    (tmp_path / "start.py").write_text(START)
+    output = run(tmp_path / "start.py", deterministic, gpu="h100", PYTHONPATH=str(root))
     assert "tf32: False False" in output and f"workspace: {workspace}" in output
 
 
@@ -88,23 +90,24 @@ def test_tf32_may_have_been_set_for_all_operations(owner):
         owner.fp32_precision = "none"
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("products", [False, True])
-def test_only_the_steps_of_a_training_use_tf32(products, tmp_path):
+def test_only_the_steps_of_a_training_use_tf32(products, tmp_path, tmp_path_factory):
     """So eval.py repeats a validation."""
-    switches = lambda: (torch.backends.cuda.matmul.allow_tf32, torch.backends.cudnn.allow_tf32)
-    seen = set()
+    seen = {True: set(), False: set()}
 
-    def reference(weight: float) -> float:
-        seen.add(switches())
-        return 1.0
+    def note(module: torch.nn.Module, _) -> None:
+        if isinstance(module, torch.nn.Linear):
+            switches = torch.backends.cuda.matmul.allow_tf32, torch.backends.cudnn.allow_tf32
+            seen[torch.is_grad_enabled()].add(switches)
 
-    training = Run(tmp_path, reference=reference, allow_tf32=products)
-    if not products:
-        gpu.set_tf32(False, in_convolutions=True)
-    training.validation.start(0, 10)
-    training.at(10, 1.0)
-    training.end()
-    assert seen == {(False, False)} and switches() == (products, True)
+    system = SYSTEMS["lbm"]
+    options = {"amp": "bf16", "allow_tf32": "true" if products else "null", "workers": 0}
+    options |= {"max_steps": 2, "validate_every": 1}
+    words = system.words(tiny_data(tmp_path_factory, "lbm"), tmp_path, system.validate, options)
+    with torch.nn.modules.module.register_module_forward_pre_hook(note):
+        script(*words)
+    assert seen == {True: {(products, True)}, False: {(False, False)}}
 
 
 # ------------------------------------------------------------------------------ ONNX
@@ -182,8 +185,7 @@ dist.finish()
 @pytest.mark.expensive
 @pytest.mark.torch_from("2.10")
 def test_the_groups_of_fsdp_wait_as_long_as_the_default_group(root, tmp_path):
-    script = tmp_path / "mesh.py"
-    script.write_text(MESH)
-    output = run(script, ranks=4, PYTHONPATH=str(root))
-    day = 24 * 3600
-    assert f"1 machine [1, 3] {5000 + day}" in output and f"2 rank [2, 3] {5000 + day}" in output
+    (tmp_path / "mesh.py").write_text(MESH)
+    output = run(tmp_path / "mesh.py", ranks=4, PYTHONPATH=str(root))
+    seconds = f"{dist.GROUP_TIMEOUT.total_seconds():.0f}"
+    assert f"1 machine [1, 3] {seconds}" in output and f"2 rank [2, 3] {seconds}" in output

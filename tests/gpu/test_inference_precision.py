@@ -5,7 +5,7 @@ import pytest
 import torch
 from runs import ROOT, run
 from test_pi3_memory import SIZES
-from test_plain import generated
+from systems import tiny_data
 
 from mvdiff.weights import load_model
 
@@ -48,7 +48,7 @@ for script, words, before in (
 
 @pytest.mark.expensive
 def test_only_pi3s_infer_under_amp_uses_tf32_convolutions(tmp_path, tmp_path_factory):
-    data = generated(tmp_path_factory, "pi3")
+    data = tiny_data(tmp_path_factory, "pi3")
     images = data / "scene000/color"
     output = run("-c", PRINTS_SWITCHES, data, images, tmp_path / "out", gpu="h100")
     assert [line for line in output.splitlines() if line.startswith("switches:")] == [

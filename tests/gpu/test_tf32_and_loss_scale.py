@@ -1,9 +1,7 @@
 """Where a training uses TF32, what that does to pi3's cameras, and a collapsing fp16 loss scale."""
 
-from argparse import Namespace
 from importlib import import_module
 from pathlib import Path
-from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -17,9 +15,10 @@ from torch import Tensor, nn
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from common.config import Config
-from common.runtime.gpu import set_tf32
-from common.state import StepGuard, new_state
+from common import dist
+from common.log import Logger
+from common.runtime.gpu import keeping_switches, set_tf32
+from common.skips import Skips
 from pi3.loss import camera_loss, normalise_truth
 from pi3.nets.geometry import make_poses
 
@@ -42,9 +41,9 @@ def switches() -> tuple[bool, bool]:
 
 
 def switches_of(cfg) -> tuple[bool, bool]:
-    model = nn.Linear(1, 1)
-    new_state(cfg, model, torch.optim.SGD(model.parameters()), Mock())
-    return switches()
+    with keeping_switches():
+        dist.set_backend(cfg, torch.device("cpu"))
+        return switches()
 
 
 @pytest.mark.parametrize(
@@ -118,32 +117,16 @@ def test_only_the_shipped_default_yaml_is_no_choice(words, expected, tmp_path):
     mine = tmp_path / "default.yaml"
     mine.write_text("allow_tf32: false\n")
     cfg = import_module("pi3.train").parse([*words.replace("MINE", str(mine)).split(), "amp=bf16"])
-    assert switches_of(cfg) == expected and cfg.allow_tf32 is False
-
-
-class Options(Namespace):
-    def get(self, key: str, default=None):
-        return getattr(self, key, default)
-
-
-@pytest.mark.parametrize(
-    "kind", [Config, lambda values: Options(**values)], ids=["Config", "Namespace"]
-)
-@pytest.mark.parametrize("allowed", [False, True])
-def test_the_config_of_a_users_program_is_taken_literally(kind, allowed):
-    cfg = kind({"amp": "bf16", "allow_tf32": allowed, "max_bad_steps": 3})
-    assert switches_of(cfg) == (allowed, allowed)
+    assert switches_of(cfg) == expected
 
 
 LOGS_PRECISION = """
 import torch
-from unittest.mock import Mock
-from common.state import new_state
+from common import dist
 from pi3.train import parse
 
-model = torch.nn.Linear(1, 1).cuda()
 for words in ([], ["allow_tf32=false"], ["allow_tf32=true"]):
-    new_state(parse(words), model, torch.optim.SGD(model.parameters()), Mock(text=print))
+    print(dist.set_backend(parse(words), torch.device("cuda")))
 """
 
 
@@ -203,35 +186,32 @@ def test_the_rotation_loss_sees_small_angles_under_tf32(degrees):
 # ------------------------------------------------------------------------------ the loss scale
 
 
-def warnings_of(faults: list[str], scale: float, is_fp16: bool = True) -> list[list[str]]:
-    """The warnings of each step, whose "loss" or "gradient" is not finite, or neither."""
+def take_steps(faults: list[str], scale: float, is_fp16: bool = True) -> int:
+    """Steps whose "loss" or "gradient" is not finite, or neither. Returns how many were skipped."""
     model = nn.Linear(1, 1)
-    optimizer = torch.optim.SGD(model.parameters())
+    optimizer = torch.optim.SGD(model.parameters(), 0.0)
     scaler = torch.amp.GradScaler("cpu", init_scale=scale, enabled=is_fp16)
-    said = []
-    guard = StepGuard(model, 100, said.append, scaler)
-    found = []
-    for fault in faults:
+    log = Logger("unused")
+    skips = Skips(100, log)
+    for step, fault in enumerate(faults):
         loss = model(torch.ones(1)).sum() * (torch.nan if fault == "loss" else 1)
+        log.add_batch(step, {}, loss)
         scaler.scale(loss * (torch.inf if fault == "gradient" else 1)).backward()
         scaler.unscale_(optimizer)
-        guard.check(optimizer, loss, model.weight.grad.norm(), "a step")
-        optimizer.step()
         scaler.update()
+        skips.note(~model.weight.grad.norm().isfinite(), scaler, step)
         optimizer.zero_grad()
-        guard.read_last()
-        found.append([line for line in said if "WARNING" in line])
-        said.clear()
-    return found
+        skips.count()
+    return skips.count()
 
 
 @pytest.mark.parametrize("fault", ["loss", "gradient"])
-def test_a_loss_scale_below_1_is_warned_of(fault):
-    found = warnings_of([fault, "", fault, "", fault, ""], scale=4)
-    assert [len(lines) for lines in found] == [0, 0, 0, 0, 1, 0]
-    assert "amp" in found[4][0] and "bf16" not in found[4][0]  # older cards fall back to fp16
+def test_a_loss_scale_below_1_is_an_error(fault):
+    assert take_steps([fault, "", fault, ""], scale=4) == 2
+    with pytest.raises(dist.Failure, match="amp=off"):
+        take_steps([fault, "", fault, "", fault], scale=4)
 
 
-def test_the_first_overflows_and_steps_without_a_scale_get_no_warning():
-    assert not any(warnings_of(["gradient"] * 8 + [""], scale=2**16))
-    assert not any(warnings_of(["loss", ""] * 4, scale=1, is_fp16=False))
+def test_the_first_overflows_and_steps_without_a_scale_end_no_run():
+    assert take_steps(["gradient"] * 8 + [""], scale=2**16) == 8
+    assert take_steps(["loss", ""] * 4, scale=1, is_fp16=False) == 4
