@@ -158,7 +158,7 @@ def _parts(tree: Config, preset: str, has_lora: bool) -> list[dict[str, Any]]:
 def _entries(cfg: Options, parts: list[dict[str, Any]]) -> Iterator[tuple[str, Any]]:
     """Yields the dotted keys and values that a file sets. One that is a section replaces it."""
     named = parts[0].pop("replace", [])
-    if not isinstance(named, list) or not set(named) <= set(cfg.schema.free):
+    if not isinstance(named, list) or any(it not in cfg.schema.free for it in named):
         raise ValueError(f"'replace' takes a list of these sections: {list(cfg.schema.free)}")
     if all(any(section in part for part in parts) for section in _RECIPE):
         named = cfg.schema.free  # a whole recipe, such as a run's config.yaml

@@ -103,11 +103,11 @@ def count_scoring(ranks: int) -> dict[str, float]:
         probe.hold(model.parameters())
         before = probe.now
         found = {}
-        validation.run_blend = lambda share: found.update(blend=probe.now)
+        validation.run = lambda share: found.update(blend=probe.now)
         with stored_weights(model), probe:
             with validation._evaluating(Path("best.pt")):
                 found["file"] = probe.now
-            validation.blend(1)
+            validation._blend()
     return {name: (size - before) / GB for name, size in found.items()}
 
 

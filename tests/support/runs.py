@@ -219,7 +219,9 @@ def difference(a, b, path: str = "") -> list[str]:
 STARTED_FROM = (".run.checkpoint", ".run.asked", ".run.sources", ".run.options.checkpoint")
 # The options that belong to one launch
 OF_LAUNCH = tuple(
-    f".run.{part}.{key}" for part in ("asked", "options") for key in ("workspace", "max_steps")
+    f".run.{part}.{key}"
+    for part in ("asked", "options", "sources")
+    for key in ("workspace", "max_steps")
 )
 
 
