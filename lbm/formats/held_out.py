@@ -69,9 +69,8 @@ def opened_videos(root: str, dataset: str, option: str = "val.root") -> Opened:
     if clips is not None:
         return opened_clips(option, clips)
     names = partial(video_names, root, dataset)
-    pickles = partial(find_files, root, dataset)
     # A TAP-Vid data set has no image files, only the frame IDs stored in its pickles
-    files = SampleFiles(0, lambda: _stored_frames(pickles()), pickles)
+    files = SampleFiles(0, lambda: _stored_frames(find_files(root, dataset)))
     return Opened(option, None, names, names, files=files)
 
 

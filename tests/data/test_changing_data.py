@@ -37,7 +37,7 @@ from common.files.unfinished import is_unfinished
 from common.sets import verdict
 from common.sets.sources import Sources
 from lbm.dataset import clips_of
-from lbm.readers import elements, load_pickle
+from lbm.readers import elements, find_files, load_pickle
 from moge.readers import read_instance
 from stereo.readers import read_truth, read_views
 
@@ -138,7 +138,7 @@ def read_pairs(opened):
 
 def read_videos(opened):
     if opened.source is None:
-        videos = [video for _, video in elements(opened.files.labels(), sort=True)]
+        videos = [video for _, video in elements(find_files(*opened.names.args), sort=True)]
         found = [(it["video"], it["points"][0, 0, 0] * SHAPE[1]) for it in videos]
     else:
         clips = map(clips_of(opened.source).open, opened.source.names)
@@ -339,18 +339,19 @@ class Project:
     def start_training(self):
         """(training samples, validation samples, output) of a launch, until its first save."""
         disk.tell_once.cache_clear()
-        checkpoints = SimpleNamespace(folder=self.home / "checkpoint", after_next_save=[])
-        run = SimpleNamespace(is_new=False, class_mode=lambda: "varied")
-        run.log = SimpleNamespace(text=print, early_lines=[])
-        run.checkpoints = checkpoints
+        log = SimpleNamespace(text=print, detail=print, early_lines=[])
+        folder = self.home / "checkpoint"
+        open_sets = import_module(f"{self.system}.training.sets").open_sets
         with redirect_stdout(io.StringIO()) as output:
             cfg = self.train.parse(list(map(str, self.words)))
+            resumed = {"origin": folder, "has_new_data": False, "total_batch_size": 1}
+            workspace = SimpleNamespace(cfg=cfg, log=log, **resumed)
             if self.system == "mvdiff":
                 frozen = SimpleNamespace(image_encoder=SimpleNamespace(image_size=16))
-                sets, _ = self.train._open_run_data(cfg, run, frozen)
+                sets, _ = open_sets(workspace, frozen)
             else:
-                sets = self.train._open_run_data(cfg, run)
-            checkpoints.after_next_save.pop()()
+                sets = open_sets(workspace)
+            sets.track_training(folder, folder)()
         trained = [sample for it in sets.trained for sample in self.read(it)]
         held_out = [sample for it in sets.validated for sample in self.read(it)]
         return trained, held_out, output.getvalue()

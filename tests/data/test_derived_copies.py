@@ -19,7 +19,7 @@ from mvdiff import train
 from mvdiff.dataset import MultiViewDataset, open_data
 from mvdiff.formats.sources import check_cache, first_images
 from mvdiff.nets.camera import AZIMUTHS
-from mvdiff.weights import load_frozen
+from mvdiff.weights import load_frozen, weights_folders
 
 LBM, MVDIFF = "lbm/tools/data.py", "mvdiff/tools/data.py"
 OPTIONS = ["--init", ROOT / "mvdiff/tiny", "--resolution=16", "--amp=off", "--bg_color=white"]
@@ -69,7 +69,7 @@ def paste(warning: str) -> str:
 def open_cached(root: Path | None, cache: Path, *more: str) -> MultiViewDataset:
     words = [*OPTIONS, "--data.cache", cache, *(["--data", root] if root else []), *more]
     cfg = train.parse(list(map(str, words)))
-    return open_data(cfg, load_frozen(train.weights_folders(cfg)))[0]
+    return open_data(cfg, load_frozen(weights_folders(cfg)))[0]
 
 
 @pytest.fixture
