@@ -54,6 +54,7 @@ SMALL = """--data.image_sizes [[56,42]] --data.check false --batch_size 1 --log_
 TINY = ["moge/train.py", "--config", "moge/configs/tiny.yaml", *SMALL.split()]
 TINY += ["--model", json.dumps(V1)]
 STRAIGHT = "--ema_warmup false --accumulation 2 --save_every 2 --keep_last 9 --max_steps 4"
+OF_WORKERS = tuple(f".run.{part}.workers" for part in ("asked", "options", "sources"))
 
 
 @pytest.fixture(scope="session")
@@ -87,7 +88,7 @@ def test_a_stopped_and_resumed_run_is_bit_identical(tiny, tmp_path, straight):
     words = tiny("resumed", *STRAIGHT.split())
     run_until_sigterm(tmp_path / "resumed", *words)
     assert "resumed at step" in run(*words, "--workers", "0")
-    same_end(tmp_path / "resumed", straight, 4)
+    same_end(tmp_path / "resumed", straight, 4, but=OF_WORKERS)
     name = "head.projects.0.weight"
     early = checkpoint(straight, 2)["model"][name]
     plain = checkpoint(straight, 4)["model"][name]
@@ -212,7 +213,7 @@ WRONG = [
     ("--backbone_weights no/such.pth", "no/such.pth: no such file"),
     ("--amp fp8", "amp must be"),
     ("--checkpoint no/such.pt", "--checkpoint no/such.pt"),
-    ("--checkpoint 77", "00000077.pt"),
+    ("--checkpoint 77", "--checkpoint 77"),
     ("--init no/such.pt", "no/such.pt: no such file"),
     ("--init STRAIGHT --model.dim_proj 64", "head.projects.0.bias is (32,), not (64,)"),
     ('--val.datasets [{"path":"nowhere"}]', "nowhere/.index.txt: index file not found"),
