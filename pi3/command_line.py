@@ -152,6 +152,8 @@ def idle_options(cfg: Options, model: Pi3) -> Iterator[Idle]:
     trained = [name for name, weight in model.named_parameters() if weight.requires_grad]
     if all(name.startswith("encoder.") for name in trained):
         yield "lr", "only the encoder trains: set encoder_lr"
+    if cfg.init and cfg.load_vggt:
+        yield "load_vggt", "init sets all weights"
     for name, weight in cfg.data.weights.items():
         samples = f"val.samples.{name}"
         if not cfg.val.samples[name] and not cfg.is_typed(samples):  # as by --val null

@@ -8,14 +8,11 @@ from unittest.mock import patch
 
 import pytest
 import runs
-import torch
 from option_trials import BASELINES, Bench
 from repetitions import long_only
 
 import pi3.model
-import pi3.plain
 import pi3.train
-import pi3.weights
 
 pytestmark = pytest.mark.expensive
 
@@ -40,10 +37,10 @@ def words(tmp_path_factory) -> list[str]:
 def old(words, tmp_path_factory):
     """A folder with a `begun` and a `whole` run, as 0.17 wrote them."""
     folder = tmp_path_factory.mktemp("old")
-    with trainable_token(pi3.weights):
+    with trainable_token(pi3.train):
         assert runs.call(pi3.train.main, *words, f"workspace={folder}/begun", "max_steps=1") == 0
         assert runs.call(pi3.train.main, *words, f"workspace={folder}/whole") == 0
-    groups = runs.checkpoint(folder / "begun", 1, "optimizer")["optimizer"]["param_groups"]
+    groups = runs.checkpoint(folder / "begun", 1, "optimizer")["optimizers"][0]["param_groups"]
     assert any("encoder.mask_token" in group["param_names"] for group in groups)
     return folder
 
@@ -63,20 +60,3 @@ def test_an_old_run_resumes_exactly(words, old, tmp_path):
     assert "step 1/3" not in output
     ends = [runs.checkpoint(run, 3)["model"] for run in (tmp_path, old / "whole")]
     assert runs.difference(*ends) == []
-
-
-def test_an_old_run_of_plain_resumes_exactly(tmp_path, tmp_path_factory, monkeypatch):
-    model = pi3.plain.TINY["model"] | {"enc_registers": False, "enc_depth": 1, "dec_depth": 2}
-    small = {"model": model, "size": (28, 42), "batch_size": 4, "workers": 0}
-    monkeypatch.setattr(pi3.plain, "TINY", pi3.plain.TINY | small)
-    data, _ = Bench(tmp_path_factory).arguments(["pi3.plain"])
-
-    def train(run: str, steps: int) -> dict:
-        assert runs.call(pi3.plain.main, data, tmp_path / run, "--tiny", "--steps", steps) == 0
-        return torch.load(tmp_path / run / "model.pt", weights_only=True)["model"]
-
-    with trainable_token(pi3.plain):
-        train("old", 1)
-        shutil.copytree(tmp_path / "old", tmp_path / "new")
-        expected = train("old", 3)
-    assert runs.difference(train("new", 3), expected) == []

@@ -114,7 +114,7 @@ inverted = lambda: changed(lambda it: it | {"pose": np.linalg.inv(it["pose"])})
 OPTIONS = """data.weights.tartanair=0 data.weights.folder=1 val.samples.tartanair=0
     val.samples.folder=2 val.image_num=2 data.resolution=[42,28] data.image_num_range=[2,2]
     batch_size=4 epochs=1 iters_per_epoch=3 vis_every=0 log_every=1 workers=0 data.check=false
-    val.drawn=0"""
+    val.drawn=0 val.on_training=true"""
 KEY = (0, 3, 56, 42)
 
 

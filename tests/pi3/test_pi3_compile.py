@@ -9,9 +9,9 @@ import torch.nn.functional as F
 from test_pi3_model import compare, gradients_of, tiny
 from torch._dynamo.testing import CompileCounter
 
-from pi3 import train
+from pi3.command_line import DEFAULTS, parse
 from pi3.dataset import plan
-from pi3.training.compiling import compile_regions
+from pi3.training.compiling import speed_up
 
 pytestmark = [pytest.mark.slow, pytest.mark.torch_from("2.14")]
 
@@ -20,7 +20,7 @@ ON = "compile: on, for the transformer blocks"
 
 @pytest.fixture(autouse=True)
 def fresh_compiler():
-    """compile_regions changes these settings for the rest of the process."""
+    """speed_up changes these settings for the rest of the process."""
     torch.compiler.reset()
     with (
         torch._dynamo.config.patch(suppress_errors=False, cache_size_limit=8),
@@ -32,10 +32,10 @@ def fresh_compiler():
 
 def compiled(model, recipe: str) -> tuple:
     """Compile as train.py does. Returns the config and the log, which goes on growing."""
-    path = train.DEFAULTS.with_name(f"train_pi3_{recipe}.yaml")
-    cfg = train.parse(["--config", str(path), "compile=true"])
+    path = DEFAULTS.with_name(f"train_pi3_{recipe}.yaml")
+    cfg = parse(["--config", str(path), "compile=true"])
     lines = []
-    compile_regions(SimpleNamespace(model=model), cfg, lines.append)
+    speed_up(model, cfg, SimpleNamespace(text=lines.append))
     return cfg, lines
 
 

@@ -18,7 +18,7 @@ from street_files import lidar
 from common import data
 from common.files.png import write_png16
 from common.images import write_image
-from pi3 import plain, train
+from pi3 import train
 from pi3.dataset import open_data, prepare
 from pi3.readers import RGBDFolder
 from pi3.training.pi3x_conditions import with_conditions
@@ -33,8 +33,7 @@ EMPTY = (1,)
 # {storage: the relative error of its depth}
 KINDS = {"exact": 0.002, "sensor": 0.05, "phone": 0.05, "lidar": 0.002}
 KINDS |= {"far_plane": 0.002, "empty_frames": 0.002}
-CASES = [(kind, trainer) for kind in KINDS for trainer in ("pi3", "plain")]
-CASES.remove(("far_plane", "plain"))  # it has no z_far: its users store 0, as in "exact"
+CASES = [(kind, "pi3") for kind in KINDS]
 CASES += [("exact", "pi3x"), ("lidar", "pi3x")]  # it reads as pi3 does
 CASES += long_only(*((kind, "pi3x") for kind in KINDS if kind not in ("exact", "lidar")))
 
@@ -61,13 +60,6 @@ def own(root, *words):
     cfg.init, cfg.load_vggt = None, False  # nothing is downloaded
     samples, held_out = open_data(cfg)
     return cfg, samples, held_out["folder"]
-
-
-def plain_batch(root: Path, size, views: int, index: int = 0, augment=True, **changes) -> dict:
-    """A batch of one sample, as plain.py draws it when it fine-tunes."""
-    recipe = plain.PUBLISHED | {"whole_frame": True, "views": (views, views), "batch_size": views}
-    samples = plain.Samples(root, size[::-1], augment=augment)
-    return plain.get_batch(samples, recipe | changes, 0, index)
 
 
 @functools.cache
@@ -112,16 +104,13 @@ class Step:
     def __init__(self, root: Path, trainer: str, views: int, augment=True, words=()):
         self.trainer = trainer
         # As in the official code, train.py's depth lies half a pixel up and to the left
-        self.offset = 0 if trainer == "plain" else -0.5
-        if trainer == "plain":
-            self.batch = plain_batch(root, VIEW, views, augment=augment)
-        else:
-            given = "conditions.plain=0", "conditions.poses=0.7", "conditions.depths=1"
-            given += (f"data.augment={augment}", *words)
-            self.cfg, samples, _ = own(root, f"model.network={trainer}", *given)
-            read = with_conditions(samples.read, self.cfg) if trainer == "pi3x" else samples.read
-            self.batch = data.stack([read((0, views, *VIEW))])
-            self.prepared = prepare(self.batch, self.cfg)
+        self.offset = -0.5
+        given = "conditions.plain=0", "conditions.poses=0.7", "conditions.depths=1"
+        given += (f"data.augment={augment}", *words)
+        self.cfg, samples, _ = own(root, f"model.network={trainer}", *given)
+        read = with_conditions(samples.read, self.cfg) if trainer == "pi3x" else samples.read
+        self.batch = data.stack([read((0, views, *VIEW))])
+        self.prepared = prepare(self.batch, self.cfg)
         places = self.batch["poses"][0, :, 2, 3].numpy()
         self.frames = np.abs(places[:, None] - POSES[:, 2, 3]).argmin(1)
         self.depth = self.batch["depth"][0].numpy()
@@ -150,16 +139,11 @@ class Step:
         turns = Rotation.from_rotvec(np.outer(self.frames, (0, turn, 0))).as_matrix()
         poses[:, :3, :3] = poses[:, :3, :3] @ turns
         out = {"local_points": points, "camera_poses": poses}
-        if self.trainer != "plain":
-            out["conf"] = np.where(np.isfinite(self.true_depth), 5, -5)[..., None]
+        out["conf"] = np.where(np.isfinite(self.true_depth), 5, -5)[..., None]
         if self.trainer == "pi3x":  # the official rays pass through the pixels' corners
             out |= {"rays": self.rays(0.5) * lens, "metric": 7 * (1 + metres)}
         out = {name: torch.tensor(value).float()[None] for name, value in out.items()}
-        if self.trainer == "plain":
-            plain.compute_loss(lambda images: out, self.batch, history := [])
-            (terms,) = history
-        else:
-            terms = total_loss(out, self.prepared, self.cfg.loss, self.cfg.conf_target)
+        terms = total_loss(out, self.prepared, self.cfg.loss, self.cfg.conf_target)
         return {name: term.item() for name, term in terms.items()}
 
 
@@ -222,11 +206,10 @@ def test_an_exact_network_has_nothing_to_learn(tmp_path_factory, kind, trainer):
     assert not lower
 
 
-@pytest.mark.parametrize("trainer", ["pi3", "plain"])
 @pytest.mark.parametrize("kind", ["exact", "sensor", "phone"])
-def test_without_convert_only_smooth_depth_trains_normals(tmp_path, kind, trainer):
+def test_without_convert_only_smooth_depth_trains_normals(tmp_path, kind):
     write_street(tmp_path, functools.partial(stored_depth, kind), POSES[:2])
-    assert (Step(tmp_path, trainer, 2).losses()["normals"] > 0) == (kind == "exact")
+    assert (Step(tmp_path, "pi3", 2).losses()["normals"] > 0) == (kind == "exact")
 
 
 def shrunk(folder: Path, depth_of) -> tuple[str, np.ndarray]:
@@ -257,12 +240,9 @@ def test_convert_does_not_thicken_thin_objects(tmp_path):
     assert np.array_equal(depth > 0, poles(0)[1::2, 1::2] > 0)
 
 
-@pytest.mark.parametrize("trainer", ["pi3", "plain"])
 @pytest.mark.filterwarnings("ignore:.*removed a scale")
-def test_a_scale_in_the_poses_does_not_hide_rotation_errors(tmp_path, trainer):
+def test_a_scale_in_the_poses_does_not_hide_rotation_errors(tmp_path):
     scaled = POSES[:2] * (1.05, 1.05, 1.05, 1)
-    step = Step(
-        write_street(tmp_path, functools.partial(stored_depth, "exact"), scaled), trainer, 2
-    )
+    step = Step(write_street(tmp_path, functools.partial(stored_depth, "exact"), scaled), "pi3", 2)
     assert_images_fit(step)
-    assert step.losses(turn=0.1)["rotation"] == pytest.approx(0.1 * plain.LOSS["rotation"], 0.01)
+    assert step.losses(turn=0.1)["rotation"] == pytest.approx(0.1 * step.cfg.loss.rotation, 0.01)

@@ -64,7 +64,8 @@ def main():
         model = Pi3(train_conf=True, **{SIZES})
         freeze(model, all_but_conf=stage == 3)
         whole = copy.deepcopy(model)
-        assert train.shard(model, cfg)
+        train.shard(model, cfg)
+        assert train.is_sharded(model)
         with torch.no_grad():
             found, expected = model.eval()(own), whole.eval()(own)
         torch.testing.assert_close(found, expected, rtol=1e-3, atol=1e-4)

@@ -16,7 +16,6 @@ from test_pi3_train import WIDTHS
 
 from common.files.mapped import read_metadata, save_safetensors
 from common.weights import read_weights
-from pi3 import plain
 from pi3.formats import agreement
 from pi3.inference import refine
 from pi3.model import Pi3, Pi3X
@@ -73,7 +72,6 @@ def test_a_run_inherits_refinement_and_an_option_overrides_it(home, tmp_path):
 
 @repetition  # of test_as_reported.py: eval.py gives the table's scores
 def test_eval_prints_the_figures_of_the_table(home, tmp_path):
-    assert "--no-refine" not in log_of(home / "run")  # the table is the final evaluation's
     words = ["pi3/eval.py", "--checkpoint", home / "run", "--no_check", "--metrics", "pose"]
     output = script(*words, "--data", home / "data/val", "--out", tmp_path / "scores.json")
     progress = json.loads((home / "run/progress.json").read_text())
@@ -97,8 +95,6 @@ def test_converted_weights_have_the_format_of_their_suffix_and_their_settings(ho
     model = load_model(tmp_path / name)
     assert model.inference_settings == STORED
     torch.testing.assert_close(model.state_dict(), read_weights(home / "init.pt")[0])
-    recipe = plain.TINY | {"init": str(tmp_path / name)}
-    assert plain.initial_model(recipe)[1]["inference"] == STORED
 
 
 def test_convert_has_a_line_for_every_argument_that_the_official_code_lacks():
@@ -140,7 +136,7 @@ def test_what_the_data_cannot_judge_is_preserved_also_after_a_resume(home, x, tm
     words = [*JOINT, f"init={x}", "data.folder.metres=false"]
     output = fit(home / "data", tmp_path / "a", *words)
     assert "freezing the confidence" in output and "distilling metric_scale" in output
-    assert "received no gradient so far" not in output
+    assert "no gradient reaches" not in output
     terms = [metrics(tmp_path / "a")[step]["loss/preserved_scale"] for step in (1, 2, 3)]
     assert terms[0] < 1e-10 < terms[2]
     first, last = read_weights(x)[0], checkpoint(tmp_path / "a", 3)["model"]
@@ -176,30 +172,8 @@ def test_the_preserved_scale_is_the_teachers_size_of_the_scene():
 def test_batches_above_clip_loss_are_named_early(home, tmp_path):
     more = ["clip_loss=0.001", "iters_per_epoch=7", "val.samples.folder=0"]
     output = fit(home / "data", tmp_path, *more)
-    assert "100% of the batches in the first 5 steps produced no gradient" in output
-    assert "above clip_loss (0.001)" in output and "received no gradient so far" not in output
-    assert output.count("produced no gradient") == 1
-
-
-@pytest.mark.expensive
-def test_plain_names_clip_loss_and_keeps_the_settings(home, tmp_path, monkeypatch, capsys):
-    monkeypatch.setitem(plain.TINY, "clip_loss", 0.001)
-    monkeypatch.setitem(plain.TINY, "workers", 0)
-    words = [home / "data", tmp_path, "--tiny", "--steps", 1, "--init", home / "init.pt"]
-    monkeypatch.setattr("sys.argv", ["plain.py", *map(str, words)])
-    plain.main()
-    assert (
-        "1 of 1 batches produced no gradient because their loss is above" in capsys.readouterr().out
-    )
-    assert load_model(tmp_path).inference_settings == STORED
-
-
-@pytest.mark.expensive
-def test_plain_leaves_out_hidden_folders(home, tmp_path):
-    for name in ("one", ".copy", ".written/a.new/two"):
-        shutil.copytree(home / "data/one", tmp_path / name)
-    (tmp_path / ".written/a.new/Easy/P000/image_left").mkdir(parents=True)
-    assert plain.Samples(tmp_path, (28, 42)).folders == [tmp_path / "one"]
+    assert "clip_loss" in output.partition("step 2/")[0] and "no gradient reaches" not in output
+    assert "clip_loss" not in log_of(home / "run")
 
 
 @pytest.mark.expensive

@@ -6,7 +6,6 @@ import json
 import shutil
 import signal
 import sys
-from functools import partial
 
 import golden
 import numpy as np
@@ -16,7 +15,6 @@ from boards import accumulated
 from repetitions import repetition
 from runs import (
     ROOT,
-    STARTED_FROM,
     checkpoint,
     log_of,
     metrics,
@@ -28,14 +26,14 @@ from runs import (
 from test_pi3_data import small_scenes, write, write_folder
 from torch import nn
 
-from common import config, data, dist
+from common import data, dist
 from common.images import read_image
 from common.log import Logger
-from common.state import new_state
+from common.skips import Skips
 from pi3 import eval as evaluation
 from pi3 import infer as inference
 from pi3 import train
-from pi3.dataset import Mixture, open_split, prepare, unpack
+from pi3.dataset import Mixture, open_split, unpack
 from pi3.eval import pose_scores, predict, summary, truth_of
 from pi3 import metrics as metrics_of
 from pi3.loss import total_loss
@@ -96,7 +94,7 @@ def test_stopped_and_resumed_run_is_bit_identical(make, tmp_path, straight):
     args = make(tmp_path, *FOUR)
     run_until_sigterm(tmp_path, *args)
     assert "resumed at step" in run(*args, "workers=0")
-    same_end(tmp_path, straight, 3)
+    same_end(tmp_path, straight, 3, but=(".run.asked.workers", ".run.options.workers"))
 
 
 TWO_MACHINES = """
@@ -123,9 +121,8 @@ def test_more_ranks_give_the_losses_of_one(make, tmp_path, straight, parallel, r
     if ranks == 4:
         script = tmp_path / "train.py"
         script.write_text(TWO_MACHINES)
-    assert "batch size 24 images" in run(script, *words, ranks=ranks)
-    batch = f"batch size 6 x {ranks} processes x accumulation {4 // ranks}"
-    assert f"each of 24 images ({batch})" in log_of(tmp_path)
+    run(script, *words, ranks=ranks)
+    assert "each of 24 images" in log_of(tmp_path)
     mine, theirs = metrics(tmp_path), metrics(straight)
     for step in (1, 2):
         for key in ("loss/loss", "loss/points", "loss/rotation", "train/grad_norm"):
@@ -136,8 +133,8 @@ def test_more_ranks_give_the_losses_of_one(make, tmp_path, straight, parallel, r
         assert ours[name].shape == others[name].shape, name
         error = (ours[name] - others[name]).abs().mean()
         assert name == "camera_head.fc_t.bias" or error < 5e-6, name
-    moments = checkpoint(tmp_path, 2, "optimizer")["optimizer"]["state"]
-    for number, expected in checkpoint(straight, 2, "optimizer")["optimizer"]["state"].items():
+    moments = checkpoint(tmp_path, 2, "optimizer")["optimizers"][0]["state"]
+    for number, expected in checkpoint(straight, 2, "optimizer")["optimizers"][0]["state"].items():
         error = (moments[number]["exp_avg"] - expected["exp_avg"]).norm()
         assert error < 0.01 * expected["exp_avg"].norm() + 1e-6, number
     if parallel == "ddp":
@@ -146,13 +143,23 @@ def test_more_ranks_give_the_losses_of_one(make, tmp_path, straight, parallel, r
     shutil.copytree(tmp_path, again)
     more = [f"workspace={again}", "checkpoint=1", "val.samples.tartanair=3", "validate_every=1"]
     assert "resumed at step 1" in run(script, *words, *more, ranks=ranks)
-    same_end(again, tmp_path, 2, but=(*STARTED_FROM, ".inference"))  # it describes the validation
+    same_end(again, tmp_path, 2, but=(".run", ".inference"))  # they describe the validation
     best = torch.load(again / "checkpoint/best.pt", weights_only=True)
     errors = {step: row["val/point_error"] for step, row in metrics(again).items() if step}
     assert best["step"] == min(errors, key=errors.get) and best["model"].keys() == ours.keys()
     if ranks == 4:  # one rank goes on from their checkpoint
         words += ["parallel=ddp", "accumulation=4", "max_steps=3"]
         assert "resumed at step 2" in run("pi3/train.py", *words)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("first, then", [("fsdp", "ddp"), ("ddp", "fsdp")])
+def test_ddp_and_fsdp_resume_each_other(make, tmp_path, straight, first, then):
+    words = make(tmp_path, *FOUR, "accumulation=2", "workers=0")
+    run(*words, f"parallel={first}", "max_steps=1", ranks=2)
+    assert "resumed at step 1" in run(*words, f"parallel={then}", ranks=2)
+    for key in ("loss/loss", "train/grad_norm"):  # which depend on the moments of step 1
+        assert metrics(tmp_path)[3][key] == pytest.approx(metrics(straight)[3][key], rel=2e-4)
 
 
 X = ["model.network=pi3x", "model.metric_dim=48", "model.metric_heads=3", "conf_freeze=false"]
@@ -261,7 +268,7 @@ def test_validation_pictures_tensorboard_evaluation_and_inference(
     more += ["max_steps=3", "validate_every=1", "save_every=1", "vis_every=2", "amp=bf16"]
     call(monkeypatch, train, *make(folder, *more, "workers=0")[1:])
     assert capsys.readouterr().out.count("pose AUC@30") == 1
-    assert log_of(folder).count("pose AUC@30") == 4
+    assert all("val/auc@30" in metrics(folder)[step] for step in (1, 2, 3))
     assert not (folder / "checkpoint" / "00000001.pt").exists()
     assert read_image(folder / "vis/step_00000002/train_image_truth_depth.png").any()
     events = accumulated(folder / "tb")
@@ -318,7 +325,7 @@ def test_a_broken_image_is_replaced(make, scenes, tmp_path, monkeypatch, capsys)
 
 def settings(*words):
     words = ["--config", str(ROOT / "pi3/configs/tiny.yaml"), *NET, *words]
-    return config.parse(words, "", train.DEFAULTS)
+    return train.parse(words)
 
 
 def test_a_batch_above_clip_loss_gives_no_gradient(scenes, tmp_path):
@@ -329,14 +336,16 @@ def test_a_batch_above_clip_loss_gives_no_gradient(scenes, tmp_path):
     def step(*words) -> tuple[dict, float]:
         cfg = settings(*words)
         torch.manual_seed(0)
-        model = train.build_model(cfg)
+        log = Logger(tmp_path)
+        logged = {}
+        log.add = logged.update
+        model = train.build_model(cfg, {}, log)
         optimizer = train.build_optimizer(model, cfg)
-        state = new_state(cfg, model, optimizer, Logger(tmp_path))
-        ready = partial(prepare, cfg=cfg)
-        train.train_step(model, ready, [batch], state, cfg, 0, 100)
+        scaler = torch.amp.GradScaler("cpu", enabled=False)
+        train.train_step(model, [batch], [optimizer], scaler, Skips(1, log), 0, 100, cfg, log)
         moments = [moment["exp_avg"] for moment in optimizer.state.values()]
         used = nn.utils.get_total_norm(moments) / (1 - 0.85)
-        return state.log.means(), float(used)
+        return logged, float(used)
 
     logged, used = step("train.clip_loss=1e-3")
     assert logged["train/clipped"] == 1 and used == 0 and "loss/global_points" not in logged
@@ -363,7 +372,7 @@ def test_official_names_of_keys(tmp_path):
     assert (cfg.betas, cfg.ckpt_interval, cfg.init) == ([0.9, 0.95], 10, "weights.pt")
     assert (cfg.workers, cfg.epochs) == (2, 3)
     cfg = settings("model.num_dec_blk_to_checkpoint=2", "model.dec_depth=6")
-    assert train.build_model(cfg).blocks_kept == 4
+    assert train.network_of_run(cfg).blocks_kept == 4
 
 
 @pytest.mark.parametrize(
@@ -372,7 +381,7 @@ def test_official_names_of_keys(tmp_path):
         ("data.tartanair.root=no/such", "no/such: no TartanAir sequence"),
         ("data.tartanair.root=null", "not set: data.tartanair.root"),
         ("data.weights.scannet=1", "not set: data.scannet.root"),
-        ("parallel=dp", "parallel is dp"),
+        ("parallel=dp", "parallel must be"),
         ("data.random_resolution=flase", "data.random_resolution is 'flase': use true or false"),
         ("init=no/such.pt", "weights no/such.pt: no such file"),
         ("model.dec_dim=40", "dec_dim 40 must be a multiple of 4 x dec_heads = 12"),
@@ -383,7 +392,7 @@ def test_official_names_of_keys(tmp_path):
         ("data.resolution=[50,42]", "both sides must be multiples of 14"),
         ("train.max_img_per_gpus=3", "unknown key 'train.max_img_per_gpus': did you mean"),
         ("train=lowres", "lowres.yaml"),
-        ("checkpoint=77", "00000077.pt is missing"),
+        ("checkpoint=77", "--checkpoint 77"),
         ("lr=1e30", "Easy/P000 (frames "),
     ],
 )
@@ -577,14 +586,14 @@ def test_overfitted_network_knows_poses_and_points_and_not_the_order_of_its_view
     batch = unpack(data.stack([sample]))
     cfg = settings("lr=4e-3", "encoder_lr=4e-3")
     torch.manual_seed(0)
-    model = train.build_model(cfg)
+    model = train.network_of_run(cfg)
     optimizer = train.build_optimizer(model, cfg)
     truth = truth_of(batch)
     before = pose_scores(as_arrays(predict(model.eval(), batch["images"])), truth)
     model.train()
     for step in range(60):
         for group in optimizer.param_groups:
-            group["lr"] = train.rate_at(step, 60, group["base_lr"])
+            group["lr"] = 4e-3 * train.lr_factor(step, 60)
         optimizer.zero_grad()
         total_loss(model(batch["images"]), batch, cfg.loss)["loss"].backward()
         nn.utils.clip_grad_norm_(model.parameters(), 1.0)

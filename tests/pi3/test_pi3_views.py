@@ -1,8 +1,6 @@
 """Which views a fine-tuning trains on, and which outputs it protects."""
 
 from pathlib import Path
-from types import SimpleNamespace
-from unittest import mock
 
 import numpy as np
 import pytest
@@ -13,7 +11,7 @@ from runs import ROOT, metrics, run, same_end, script
 from scipy.sparse.csgraph import connected_components
 from scipy.spatial.transform import Rotation
 from test_pi3_data import small_scenes
-from test_pi3_labels import own, plain_batch, write_frames
+from test_pi3_labels import own, write_frames
 from test_pi3_own import walk, write_colmap, write_sequence
 from test_pi3_settings import X_WIDTHS, save_x
 
@@ -93,17 +91,13 @@ def is_connected(poses) -> bool:
     [
         ("folder", 1, 100),
         ("folder", 4, 30),
-        ("plain", 4, 30),
-        *long_only(("plain", 1, 100), ("class", 1, 100), ("class", 4, 30)),
+        *long_only(("class", 1, 100), ("class", 4, 30)),
     ],
 )
 def test_the_views_of_a_drone_are_connected(tmp_path, source, lines, photos):
     root = (as_class if source == "class" else as_folder)(tmp_path, flight(lines, photos))
     for views in (2, 8):
-        if source == "plain":
-            found = [plain_batch(root, SIZE, views, index)["poses"][0] for index in range(8)]
-        else:
-            found = [sample["poses"] for sample in drawn(own(root)[1], views, 8)]
+        found = [sample["poses"] for sample in drawn(own(root)[1], views, 8)]
         assert all(map(is_connected, found))
         assert all(len(np.unique(poses, axis=0)) == views for poses in found)
 
@@ -132,9 +126,6 @@ def test_an_orbit_keeps_its_wide_baselines(tmp_path):
     ball = np.where(root > 0, (4 - np.sqrt(root.clip(0))) / square, 0)  # of radius 1
     _, samples, _ = own(as_folder(tmp_path, poses, ball))
     assert frames_of(samples) == frames_of(Mixture(samples.readers, [1.0], samples.seed))
-    for index in range(4):
-        published = plain_batch(tmp_path, SIZE, 4, index, whole_frame=False)
-        assert plain_batch(tmp_path, SIZE, 4, index)["poses"].equal(published["poses"])
 
 
 @pytest.mark.expensive
@@ -225,16 +216,12 @@ def test_the_teachers_far_points_do_not_decide_the_scale(factor):
     view = street.view(*SIZE)
     points = lambda far: torch.tensor(view.rays * view.depth.clip(max=far)[..., None])[None, None]
     mask = torch.tensor(~view.sky)[None, None]
-    teacher = lambda *_: {"local_points": points(500), "conf": torch.ones(*mask.shape, 1)}
-    state, cfg = SimpleNamespace(dtype=None), mock.Mock(preserve=["metric_scale"], get={}.get)
-    state.teacher = teacher
-    begun = mock.Mock(is_new=False, protected_outputs=["metric_scale"])
-    preserve.protect_outputs(state, cfg, begun)
+    initial = {"local_points": points(500), "conf": torch.ones(*mask.shape, 1)}
+    teacher = preserve.Teacher(None, only_unlabelled=True)
     out = {"metric": torch.tensor([3.0]), "local_points": factor * points(street.FAR)}
     for in_metres, expected in ((False, np.log(factor) ** 2), (True, 0)):
         batch = {"images": mask, "mask": mask, "in_metres": torch.tensor([in_metres])}
-        loss_of = preserve.protected(lambda *_: {"loss": 0}, teacher, state, cfg, batch)
-        assert loss_of(out, batch, {"metric": 1})["loss"] == pytest.approx(expected, abs=1e-6)
+        assert teacher.loss(out, initial, batch) == pytest.approx(expected, abs=1e-6)
 
 
 @pytest.fixture(scope="module")

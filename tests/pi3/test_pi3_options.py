@@ -1,0 +1,97 @@
+"""A typed option of pi3 acts or is refused, and only held-out sequences select the best weights."""
+
+import json
+import shlex
+import shutil
+
+import pytest
+from runs import ROOT, metrics, script
+from test_pi3_own import walk, write_sequence
+from test_pi3_train import NET
+
+from pi3.command_line import complete, parse
+
+SHORT = "steps=1 workers=0 batch_size=2 data.image_num_range=[2,2] data.resolution=[42,28]".split()
+SHORT += ["val.image_num=2", "data.check=false", "vis_every=0"]
+OWN = ["--config", ROOT / "pi3/configs/own.yaml"]
+TUNE = [*OWN, "init=small", "data.replay=0", "val.keep=off"]
+
+
+@pytest.fixture(scope="module")
+def home(tmp_path_factory):
+    """Two data sets of one sequence each, without a held-out part."""
+    folder = tmp_path_factory.mktemp("options")
+    write_sequence(folder / "train/one", walk(8)[:3])
+    write_sequence(folder / "other/two", walk(8)[4:7])
+    return folder
+
+
+def train(home, run, *words, code=0) -> str:
+    place = ["--data", home / "train", "--workspace", run]
+    return script("pi3/train.py", *words, *SHORT, *place, code=code)
+
+
+@pytest.mark.parametrize(
+    "words, option",
+    [
+        ("freeze_encoder=true encoder_lr=1e-2", "--encoder_lr"),
+        ("freeze_encoder=true lora=2 encoder_lr=1e-2", "--encoder_lr"),
+        ("lora=2 lora_layers=[encoder.*] lr=1e-2", "--lr"),
+        ("betas=[0.5,0.999]", "--betas"),
+        ("loss.metric=2", "--loss.metric"),
+        ("data.scannet.root=somewhere", "--data.scannet.root"),
+        ("val.samples.folder=2", "train/one"),
+    ],
+)
+def test_what_would_be_ignored_is_refused_before_training(home, tmp_path, words, option):
+    assert option in train(home, tmp_path / "run", *TUNE, *words.split(), code=2)
+    assert not (tmp_path / "run").exists()
+
+
+def test_both_rates_act(home, tmp_path):
+    train(home, tmp_path, *TUNE, "lr=3e-2", "encoder_lr=1e-2")
+    row = metrics(tmp_path)[1]  # the end of the schedule
+    assert (row["train/lr"], row["train/lr_encoder"]) == pytest.approx((3e-7, 1e-7))
+
+
+@pytest.mark.parametrize("init, rate", [("small", 1e-3), ("base", 1e-3), ("official", 2e-4)])
+def test_lora_has_a_rate_of_its_own(init, rate):
+    words = [*map(str, OWN), f"init={init}"]
+    assert parse([*words, "lora=8"]).lr == rate > parse(words).lr
+    assert parse([*words, "lora=8", "lr=1e-5"]).lr == 1e-5
+
+
+def test_a_value_in_the_users_file_wins_over_that_of_the_weights(tmp_path):
+    """Also if it is the default, as 1024 is."""
+    (tmp_path / "mine.yaml").write_text("model:\n  point_out: 1024\n")
+    cfg = parse([*map(str, TUNE), "--config", str(tmp_path / "mine.yaml")])
+    complete(cfg)
+    assert (cfg.model.point_out, cfg.model.camera_dim) == (1024, 96)
+
+
+def test_without_held_out_data_nothing_is_validated_until_there_is_some(home, tmp_path):
+    words = [*TUNE, "max_steps=1"]
+    output = train(home, tmp_path, *words)
+    assert "--val" in output and "Weights:" in output and "Evaluate:" not in output
+    assert not (tmp_path / "checkpoint/best.pt").exists()
+    assert not any(key.startswith("val/") for row in metrics(tmp_path).values() for key in row)
+    train(home, tmp_path, *words, "--val", home / "other", "val.samples.folder=1")
+    assert metrics(tmp_path)[1]["val/point_error"] > 0
+
+
+def test_the_recipe_for_overfitting_validates_on_its_sequence(home, tmp_path):
+    train(home, tmp_path, "--config", ROOT / "pi3/configs/overfit.yaml", *NET)
+    assert metrics(tmp_path)[1]["val/point_error"] > 0
+
+
+def test_the_printed_command_gives_the_table_in_the_units_of_the_run(home, tmp_path):
+    shutil.copytree(home / "train", tmp_path / "train")
+    shutil.copytree(home / "other", tmp_path / "train/val")
+    form = ["data.folder.depth_scale=500", "data.folder.half_pixel=true", "val.samples.folder=2"]
+    output = train(tmp_path, tmp_path / "run", *TUNE, *form)
+    _, *command = shlex.split(output.partition("Evaluate: ")[2])
+    script(*command, "--metrics", "pose", "--out", tmp_path / "scores.json")
+    progress = json.loads((tmp_path / "run/progress.json").read_text())
+    table = json.loads((tmp_path / "scores.json").read_text())["table"]
+    for name in ("point_error", "abs_rel", "auc@30"):
+        assert table[name] == pytest.approx(progress["scores"][str(progress["best"])]["own"][name])
