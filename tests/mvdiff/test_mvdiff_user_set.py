@@ -1,6 +1,7 @@
 """mvdiff on a user's own data set, FILE.py:NAME."""
 
 import json
+import shlex
 
 import numpy as np
 import pytest
@@ -9,9 +10,9 @@ from runs import ROOT, generated, log_of, metrics, run, script
 from test_mvdiff_train import small
 from torch.utils.data import DataLoader
 
-from mvdiff import eval as evaluation
 from mvdiff import loss, train, weights
 from mvdiff.dataset import MultiViewDataset, split_objects
+from mvdiff.training import sets
 from mvdiff.training.noise import noisy_batch
 
 SOURCE = """
@@ -90,6 +91,11 @@ VALIDATED |= {"ema": "false"}
 
 
 @pytest.fixture(scope="module")
+def others(tmp_path_factory):
+    return generated(tmp_path_factory, "mvdiff", "--scenes", "5", "--size", "32x32", "--seed", "7")
+
+
+@pytest.fixture(scope="module")
 def renders(tmp_path_factory):
     return generated(tmp_path_factory, "mvdiff", "--scenes", "5", "--size", "32x32")
 
@@ -155,10 +161,9 @@ def test_a_run_is_that_of_the_files_and_its_weights_never_import_the_class(rende
     assert "val/normal_deg" in expected[2] and "loss/loss" in expected[2]
     assert found == expected
 
-    note = log_of(home).partition("eval.py reproduces these metrics with ")[2]
-    words = note.splitlines()[0].split()
-    assert words == ["--data", f"{mine}:Objects", "--num_validation_samples", "2"]
-    script("mvdiff/eval.py", "--checkpoint", f"{home}:2", *words, "--out", tmp_path / "scores.json")
+    words = shlex.split(log_of(home).partition("Evaluate: python ")[2].splitlines()[0])
+    assert words[3:7] == ["--data", f"{mine}:Objects", "--num_validation_samples", "2"]
+    script(*words, "--out", tmp_path / "scores.json")
     mean = json.loads((tmp_path / "scores.json").read_text())["guidance 1"]["mean"]
     assert mean["normal_deg"] == pytest.approx(found[2]["val/normal_deg"], rel=1e-5)
 
@@ -170,10 +175,10 @@ def test_a_run_is_that_of_the_files_and_its_weights_never_import_the_class(rende
 
 
 @repetition  # of test_moge_classes.py: further keys reach the loss, the network and the validation
-def test_further_keys_reach_the_loss_and_all_sampling(renders, mine, tmp_path, monkeypatch):
+def test_further_keys_reach_the_loss_and_all_sampling(renders, others, mine, tmp_path, monkeypatch):
     """Also where objects of a folder are replayed, and with a class for `val.keep`."""
     trained, sampled = [], []
-    total_loss, sampler = loss.total_loss, evaluation.sampler
+    total_loss, sampler = loss.total_loss, sets.sampler
 
     def noting_loss(out, batch, *arguments, **options):
         trained.extend(zip(batch["path"], batch["label"], batch["has_label"], strict=True))
@@ -187,9 +192,11 @@ def test_further_keys_reach_the_loss_and_all_sampling(renders, mine, tmp_path, m
         return generate
 
     monkeypatch.setattr(loss, "total_loss", noting_loss)
-    monkeypatch.setattr(evaluation, "sampler", noting_sampler)
+    monkeypatch.setattr(sets, "sampler", noting_sampler)
     root = f"{mine}:Labelled"
-    options = {"data__replay": 0.5, "data__replay_from": renders, "val__keep": root}
+    kept = mine.with_name("kept.py")
+    kept.write_text(mine.read_text().replace(str(renders), str(others)))
+    options = {"data__replay": 0.5, "data__replay_from": renders, "val__keep": f"{kept}:Labelled"}
     options |= {"val__first": "true", "val__train_objects": 1, "vis_every": 1, "batch_size": 4}
     output = script(*small(root, tmp_path / "run", **VALIDATED | options))
     assert "'label' of" in output and "has_label" in output
@@ -203,11 +210,12 @@ def test_further_keys_reach_the_loss_and_all_sampling(renders, mine, tmp_path, m
 
 
 @pytest.mark.slow  # CI has this in test_lbm_own_class.py
-def test_a_class_is_replayed_and_validates_a_run_on_files(renders, mine, tmp_path):
-    options = VALIDATED | {"data__replay": 0.5, "batch_size": 3, "steps": 1}
+@pytest.mark.parametrize("key", ["data__replay_from", "val__root"])
+def test_a_class_is_replayed_or_validates_a_run_on_files(key, renders, others, mine, tmp_path):
+    options = VALIDATED | {"batch_size": 3, "steps": 1}
+    options["data__replay"] = 0.5 if key == "data__replay_from" else 0
     for name, other in (("files", renders), ("class", f"{mine}:Named")):
-        options |= {"data__replay_from": other, "val__root": other}
-        script(*small(renders, tmp_path / name, **options))
+        script(*small(others, tmp_path / name, **options, **{key: other}))
     assert scores(tmp_path / "class") == scores(tmp_path / "files")
 
 
