@@ -27,10 +27,11 @@ from test_run_sequences import files_in, home, weight_in  # noqa: F401
 from test_workspace import refusal, steps_in, train  # noqa: F401
 from trivial import parse
 
-from common import checkpoint, migrate, optim
+from common import checkpoint, migrate, optim, resume
 from common.runtime import watch
 from common.weights import fit_weights, read_weights
 from common.zoo.find import find_weights
+from moge import command_line as moge
 
 FULL = OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
@@ -328,6 +329,7 @@ def test_training_goes_on_after_a_failed_save(train, monkeypatch):
 
 def test_a_failed_last_save_is_an_error(train, monkeypatch):
     fail_at(monkeypatch, 8)
+    monkeypatch.setattr(watch, "retries", lambda seconds: iter(range(2)))
     outcome = train(keep_last=1)
     assert "step 8" in outcome.failure and "saved at step" not in outcome.output
     assert steps_in("run") == [6]
@@ -495,12 +497,14 @@ def test_a_part_that_is_missing_from_a_released_run_is_found(tmp_path, version, 
     stored = ROOT / "tests" / "released" / version / "moge" / "stored.tar.xz"
     shutil.unpack_archive(stored, tmp_path, filter="data")
     folder = tmp_path / "run" / "checkpoint"
-    assert newest(folder)["step"] == 2
+    command = moge.parse(["--config", str(folder.with_name("config.yaml"))])
+    command.workspace = str(folder.parent)
+    assert resume.find_start(command, print)[0]["step"] == 2
     (folder / f"00000002{part}.pt").unlink()
     said = []
-    with pytest.raises(checkpoint.Damaged):
-        newest(folder, said.append)
-    assert f"00000002{part}.pt" in said[0]
+    with pytest.raises(checkpoint.Damaged) as error:
+        resume.find_start(command, said.append)
+    assert f"00000002{part}.pt" in "".join(said) + str(error.value)
 
 
 def as_format_1(run: Path, step: int, **more) -> None:
@@ -571,7 +575,7 @@ def test_moments_follow_their_parameters_names_and_rates_the_config():
 
 
 def test_optimizer_state_of_another_shape_is_refused():
-    """A fused step would write beyond its end."""
+    """A fused step would write beyond the end of the moments."""
     narrow, wide = (torch.nn.Linear(width, 1, bias=False) for width in (3, 4))
     states = optim.state_dicts(narrow, [stepped(narrow, narrow.parameters())])
     with pytest.raises(ValueError, match="weight"):

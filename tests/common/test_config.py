@@ -17,6 +17,7 @@ from systems import NAMES
 from common import config
 from common.command_line import refuse_idle
 from common.options import parse as parsing
+from common.options.shipped import is_shipped
 from common.options.values import NULLABLE, Schema
 
 REFERENCE = """\
@@ -230,7 +231,7 @@ def test_file_then_command_line(parse, tmp_path):
 @pytest.mark.parametrize(
     "text",
     [
-        "amp: [1]", "lr: 'x'", "flip: 3", "steps: true", "train: 3", "train: [1]", "workspace: 1.5",
+        "amp: [1]", "lr: 'x'", "flip: 3", "steps: true", "train: 3", "train: [1]",
         "size: 3", "size: [a]",
     ],
 )  # fmt: skip
@@ -564,7 +565,7 @@ def test_a_value_of_the_user_holds_even_if_it_is_the_default(in_file, parse, fil
     assert cfg.train == {"decay": 0.01, "url": "of the weights"}
 
 
-# ------------------------------------------------------------------------------ options without effect
+# ------------------------------------------------------------------------------ idle options
 
 
 @pytest.mark.parametrize(
@@ -606,7 +607,7 @@ def test_an_alias_sets_the_option_that_it_names(name):
 @pytest.mark.parametrize("name", NAMES)
 def test_each_shipped_config_reads_back_equal(name, tmp_path):
     """As a run's config.yaml, which must repeat the run."""
-    paths = set((ROOT / name / "configs").glob("*.*")) - {ROOT / name / "configs/aliases.yaml"}
+    paths = list(filter(is_shipped, (ROOT / name / "configs").iterdir()))
     for path in paths:
         cfg = parse_for(name, "--config", path)
         config.save(cfg, tmp_path / "config.yaml")

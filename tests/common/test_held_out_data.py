@@ -15,6 +15,7 @@ from common.sets.opened import Opened, RunData
 def describe(home: Path, paths: dict[str, str], *words: str, is_new: bool = True) -> list[str]:
     """The log's lines about sets with these {role: one letter for each sample}."""
     sets = RunData(trivial.parse(["workspace=run", *words], home))
+    sets.train_on(None, dict, lambda _: [], None)
     for role, letters in paths.items():
         listed = [f"{letter}.png" for letter in letters].copy
         sets.opened.append(Opened(role, None, listed, listed, role))

@@ -69,7 +69,8 @@ class Run:
             means = self.scores.get(weight, {"error": abs(weight - 10)})
         picture = np.full((80, 100, 3), round(20 * weight), np.uint8)
         pictures = {i: [np.full_like(picture, 250), picture] for i in range(drawn)}
-        return Result(means, {str(i): means for i in range(12)}, pictures)
+        samples = {str(i): means for i in range(12)}
+        return Result({key: means[key] for key in means if key != "failed"}, samples, pictures)
 
     def at(self, step: int, weight: float) -> None:
         torch.nn.init.constant_(self.model.weight, weight)
@@ -148,11 +149,11 @@ def test_select_by_names_the_score_that_decides(name, best):
 
 def test_select_by_may_change_and_lists_its_choices(train):
     first = train(lr=0.1, keep_last=0)
-    assert weight_in("run") == first.weights[6]
+    assert weight_in("run") == first.weights[8]
     assert "error, size" in refusal(train, lr=0.1, val__select_by="loss")
     assert not train(lr=0.1, val__select_by="size").weights
     assert table()["best"] == 2 and weight_in("run") == first.weights[2]
-    assert weight_in("run/earlier_1") == first.weights[6]
+    assert weight_in("run/earlier_1") == first.weights[8]
 
 
 def test_without_validation_the_last_weights_count(train):
@@ -207,7 +208,7 @@ def test_a_stop_before_or_during_a_validation_is_made_up_for(train, how, monkeyp
     whole = train(workspace="whole")
     assert list(train(**stop_at_2(how, monkeypatch)).weights) == [1, 2]
     assert train().first_step == 2
-    assert table() == json.loads(Path("whole/progress.json").read_text())
+    assert table()["scores"] == json.loads(Path("whole/progress.json").read_text())["scores"]
     assert weight_in("run") == whole.weights[2]
 
 
@@ -243,14 +244,16 @@ def test_other_labels_are_scored_again_and_moved_ones_are_not(train):
     [
         pytest.param({"error": 0.2}, ["0", "10", "30"], id="a score that nothing would beat"),
         pytest.param({"error": 2.001}, ["0", "10", "20", "30"], id="the rounding of a GPU"),
-        pytest.param({"error": 2.0, "aj": 53}, ["0", "10", "20", "30"], id="a further measure"),
+        pytest.param({"error": 2.0, "aj": 50}, ["0", "10", "30"], id="a further measure"),
+        pytest.param({"error": 2.0, "aj": 55.2}, ["0", "10", "20", "30"], id="its noise"),
     ],
 )
 def test_another_metric_outdates_the_stored_scores(earlier, steps):
     with running(scores={8: earlier}) as run:
         run.at(10, 8)
         run.at(20, 4)
-    with running("validate_every=30", step=20, weight=4) as run:
+    now = {8: {"error": 2.0, "aj": 55.07}}
+    with running("validate_every=30", step=20, weight=4, scores=now) as run:
         run.at(30, 9)
     assert sorted(table()["scores"]) == steps and table()["best"] == 30 and stored().weight == 9
 

@@ -163,7 +163,7 @@ def test_a_finished_run_prints_its_scores_and_extends(train):
         ({"init": "null", "epochs": 3}, "--init a.pt"),
         ({"data__root": "more.json"}, "data.root"),
         ({"checkpoint": "other", "max_steps": 2, "init": None}, "--init"),
-        ({"checkpoint": 2}, "00000002.pt"),
+        ({"checkpoint": 2}, "4, 6, 8"),
         ({"checkpoint": "nowhere"}, "nowhere"),
         ({"checkpoint": "none", "lr": 0.1, "val__select_by": "nothing"}, "val.select_by"),
         ({"checkpoint": "none", "steps": 3}, "--epochs"),
