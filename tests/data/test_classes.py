@@ -283,7 +283,7 @@ def test_a_run_resumes_as_it_began(write, tmp_path, tmp_path_factory, monkeypatc
         patch.setattr("common.checkpoint.asdict", without)
         train("earlier", 1)
     for steps in (2, 3):
-        assert "'valid_mask' is ignored" in train("earlier", steps)
+        assert "'valid_mask' is applied" in train("earlier", steps)
         assert len(set(notes(tmp_path))) == 1
 
 

@@ -133,7 +133,7 @@ def test_random_right_data_in_one_set_pass(tmp_path, seed):
     lines = [
         *pi3_agreement.check([RGBDFolder(write_pi3(tmp_path / "pi3", frames))]),
         moge_line(write_moge(tmp_path / "moge", [frame for it in frames for frame in it[:5]])),
-        StereoSet(str(write_stereo(tmp_path / "stereo", pairs))).check(1000),
+        StereoSet(str(write_stereo(tmp_path / "stereo", pairs))).check(),
         KubricDataset(write_lbm(tmp_path / "lbm", clips)).check(),
         MultiViewDataset(str(write_mvdiff(tmp_path / "mvdiff", objects)), resolution=48).check(),
     ]
@@ -337,12 +337,12 @@ def test_moge_checks_its_own_sets_but_not_published_ones(tmp_path, capsys):
 def test_stereo_names_and_excludes_a_bad_pair_and_stops_for_a_bad_set(tmp_path):
     left, right, truth = stereo_pair(0)
     root = write_stereo(tmp_path / "set", [(left, right, truth), (right, left, truth)])
-    assert "s1.png: left and right images are swapped" in StereoSet(str(root)).check(1000)
+    assert "s1.png: left and right images are swapped" in StereoSet(str(root)).check()
     source = StereoSet(str(root), exclude=listed(stereo_tools, root))
     assert [pair.name for pair in source.pairs] == ["s0"]
     pairs = [(left, right, 2 * truth) for left, right, truth in map(stereo_pair, range(3))]
     with pytest.raises(ValueError, match=r"set codec: fsd\*0.5 .*found in 3 of 3"):
-        StereoSet(str(write_stereo(tmp_path / "doubled", pairs))).check(1000)
+        StereoSet(str(write_stereo(tmp_path / "doubled", pairs))).check()
 
 
 @pytest.mark.expensive

@@ -14,7 +14,6 @@ import torch
 from repetitions import LARGEST, one_of
 
 from bench import finetune
-from common import config
 from common.images import write_image
 from common.sets.held_out import first_held_out
 from lbm.readers import load_pickle
@@ -113,7 +112,7 @@ def test_recipes_are_options_of_the_trainers():
         for own in (finetune.OWN, finetune.GENERATED):
             for recipe, options in recipes.items():
                 words = [*own[system].format("data/own").split(), *options.split()]
-                cfg = config.parse([*start, *words], "", train.DEFAULTS, getattr(train, "FREE", ()))
+                cfg = train.parse([*start, *words])
                 assert cfg.data.replay == (0 if recipe == "no replay" else 0.5)
 
 

@@ -143,11 +143,11 @@ def test_an_exact_network_has_nothing_to_learn(converted, way, same_colours):
 
 
 @pytest.mark.expensive
-def test_flipping_drops_only_a_few_sparse_labels(converted, same_colours):
+def test_flipping_drops_only_a_few_sparse_labels(converted, same_colours, monkeypatch):
     _, dataset = own_data(converted, "--data.stereo_augmentation=true", "--data.flip_probability=1")
     sample = dataset.read(0)
     assert origin_of(sample["left_image"])[0][0] < 0  # mirrored
-    dataset.warps_sparse = True  # as in a resumed run of 0.16
+    monkeypatch.setattr("stereo.augment.without_occluded", lambda truth: truth)
     every = dataset.read(0)["disparity_mask"]
     kept = sample["disparity_mask"].sum() / every.sum()
     assert kept == 1 if every.mean() > 0.1 else 0.8 < kept < 1
