@@ -90,8 +90,10 @@ def _lbm(recipe: _Recipe, cfg: Options) -> dict[str, Any]:
     visibility = recipe.get("train_visibility")
     if visibility is None and _is_fine_tuning(recipe):
         visibility = "balanced"
+    clip = next(Path(cfg.data.root).glob("*/frames"), None)  # plain.py has padded short clips
+    frames = min(recipe["frames"], len(list(clip.iterdir()))) if clip else recipe["frames"]
     return {
-        "data.frames": recipe["frames"],
+        "data.frames": frames,
         "data.points": recipe["points"],
         "data.augment": bool(recipe.get("augment", True)),
         "data.whole_frame": recipe.get("whole_frame"),
