@@ -158,7 +158,7 @@ class UserClass(sampling.Reader):
 
     def draw(self, rng: np.random.Generator, item: int, usable: list[int], count: int) -> list[int]:
         frames = super().draw(rng, item, usable, count)
-        return sampling.without_repeats(frames, usable) if self.source.mode == "varied" else frames
+        return sampling.without_repeats(frames, usable)
 
     def likely_lengths(self) -> list[int]:
         """Estimates each sequence's frame count without reading any more data.

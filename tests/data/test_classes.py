@@ -362,7 +362,6 @@ def test_validation_items_in_another_class(write, tmp_path, capsys, train, val, 
 def test_frames_with_lost_poses_are_replaced(write):
     text = "lost = frame(pose=np.full((4, 4), -np.inf))\n"
     dataset = Mixture(write(text + "Set = [[lost, *[frame()] * 3, lost, frame(), lost]]") + "Set")
-    dataset.readers[0].user_set.mode = "varied"
     for position in range(10):
         assert sorted(dataset.read((position, 4, 28, 28))["frames"]) == [1, 2, 3, 5]
 
@@ -373,7 +372,6 @@ def test_each_frame_is_used_before_any_repeats(write, frames, views):
     dataset = Mixture(write(f"Set = [[frame()] * {frames}]") + "Set", augment=False)
     fewest = lambda: min(len(set(dataset.read((i, views, 14, 14))["frames"])) for i in range(20))
     assert fewest() < frames  # as in 0.10
-    dataset.readers[0].user_set.mode = "varied"
     assert fewest() == frames
 
 
