@@ -78,6 +78,7 @@ def small_training(text: str) -> list:
     if "own.yaml" not in text:  # once is enough
         extra += ["data.check=false"]
     if "train_pi3" in text:
+        extra += ["val.on_training=true"]  # the test list of this CO3D is its training list
         return [*extra, "val.samples.scannet=1", "val.samples.co3d=1"]
     return [*extra, "val.samples.tartanair=2" if "tiny.yaml" in text else "val.samples.folder=2"]
 
