@@ -371,7 +371,6 @@ def test_frames_with_lost_poses_are_replaced(write):
 def test_each_frame_is_used_before_any_repeats(write, frames, views):
     dataset = Mixture(write(f"Set = [[frame()] * {frames}]") + "Set", augment=False)
     fewest = lambda: min(len(set(dataset.read((i, views, 14, 14))["frames"])) for i in range(20))
-    assert fewest() < frames  # as in 0.10
     assert fewest() == frames
 
 
