@@ -13,8 +13,6 @@ import pytest
 import runs
 from systems import SYSTEMS, tiny_data
 
-from common.runtime import watch
-
 SHORT = {"max_steps": 1, "save_every": 1, "workers": 0, "accumulation": 1}
 NARROW = {
     "stereo": {"data.image_sizes": "[[64,32]]"},
@@ -40,7 +38,6 @@ def start(words: list[str]) -> SimpleNamespace:
     with redirect_stdout(output), redirect_stderr(output):
         with mock.patch.object(train, "train_step", stop), pytest.raises(Started):
             runs.call(train.main, *words[1:])
-    watch.stop()
     found.output = output.getvalue()
     return found
 

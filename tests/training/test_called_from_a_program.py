@@ -34,8 +34,8 @@ sys.path.insert(0, "")
 from common import dist
 from moge import train
 
-def with_own_seed(words, parse=train.parse):
-    cfg = parse(words)
+def with_own_seed(*arguments, parse=train.parse):
+    cfg = parse(*arguments)
     cfg.seed += int(os.environ["RANK"])
     return cfg
 

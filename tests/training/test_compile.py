@@ -59,5 +59,5 @@ def test_bench_compiles_the_unet(monkeypatch):
     monkeypatch.setattr("mvdiff.training.compiling.report_failures", print)
     cfg = read_config("mvdiff", ["compile=true", "amp=off", "ema=false"])
     with torch.device("meta"):  # bench/ has it at the published size only
-        states = [configured_step("mvdiff", cfg, "meta", compiling=it)[1] for it in (False, True)]
-    assert compiled == [states[1].model]
+        trained = [configured_step("mvdiff", cfg, "meta", compiling=it)[1] for it in (False, True)]
+    assert compiled == [trained[1].model]

@@ -37,8 +37,8 @@ def like_base(**changes):
     [
         ("", {1e-6}, {2e-4}),
         ("--encoder_lr 1e-5 --lr 1e-3", {1e-5}, {1e-3}),
-        ("--lora 2", {2e-4}, set()),
-        ("--lora 2 --lr 1e-3", {1e-3}, set()),
+        ("--lora 2", {1e-3}, set()),
+        ("--lora 2 --lr 3e-4", {3e-4}, set()),
         ("--lora 2 --encoder_lr 1e-5", {1e-5}, set()),
     ],
 )

@@ -76,8 +76,9 @@ def test_an_encoder_that_must_not_train(name, words, remedy, train):
 @pytest.mark.expensive
 def test_lora_from_plain_weights_and_a_rate_without_parameters(train, tiny, tmp_path):
     torch.save({"model": checkpoint(tiny.first("moge"), 1)["model"]}, tmp_path / "plain.pt")
-    words = ["lora=2", f"checkpoint={tmp_path}/plain.pt", "lr=0.01", "encoder_lr=0.001"]
-    assert "--lr has no effect" in train("moge", *words, run="next")
+    words = ["lora=2", f"checkpoint={tmp_path}/plain.pt", "encoder_lr=0.001"]
+    assert "lr has no effect" in train("moge", *words, "lr=0.01", run="next", code=2)
+    train("moge", *words, run="next")
     assert all(".lora_" in name for name in trained(tmp_path / "next"))
 
 

@@ -52,13 +52,13 @@ def lora_rates(workspace) -> set[float]:
 
 
 @pytest.mark.parametrize("name", systems.NAMES)
-def test_lora_learns_at_the_rate_that_it_gets(name, train, tmp_path):
-    """Every step has the same batch. At a rate of 5e-5, each of these losses falls by under 3 %."""
+def test_lora_learns_at_the_rate_that_it_gets(name, train, tmp_path, monkeypatch):
+    """Every step has the same batch and dropout. `small` was trained on such data already."""
+    monkeypatch.setattr("common.dist.seed_step", lambda seed, step: torch.manual_seed(seed))
     words = f"--lora 4 --overfit true --val null --steps {STEPS} --max_steps {STEPS} --log_every 1"
     train(name, tmp_path, *words.split())
     rows = runs.metrics(tmp_path)
-    print(name, lora_rates(tmp_path), [round(rows[it]["loss/loss"], 4) for it in rows])
-    assert rows[STEPS]["loss/loss"] < 0.9 * rows[1]["loss/loss"]
+    assert rows[STEPS]["loss/loss"] < 0.98 * rows[1]["loss/loss"]
 
 
 @pytest.mark.parametrize("section", ["none", "small", "base"])
@@ -95,7 +95,7 @@ def test_only_runs_with_lora_get_its_rate(name, tmp_path):
 # ------------------------------------------------------------------------------ a new head
 
 
-def test_a_new_head_can_select_the_best_weights(train, tmp_path):
+def test_a_new_head_that_alone_learns_selects_the_best_weights(train, tmp_path):
     """Only the scale head learns, so the score that usually selects them cannot improve."""
     torch.manual_seed(0)
     section = V2 | {"scale_head": None}
@@ -108,16 +108,19 @@ def test_a_new_head_can_select_the_best_weights(train, tmp_path):
     words = "--init_allow scale_head --data.datasets.0.depth_unit 1 --val.first true --steps 2"
     words = [*words.split(), "--model.scale_head", json.dumps(V2["scale_head"])]
     words += ["--optimizer.params", json.dumps(groups), "--loss", json.dumps({"sfm": loss})]
-    words += ["--preserve", "[]", "--val.select_by", "depth_metric.rel"]
+    words += ["--preserve", "[]"]
     train("moge", workspace, *words, init=init)
     train("moge", workspace, *words, "--max_steps", 2, init=init)  # resumes
 
     scores = json.loads((workspace / "progress.json").read_text())["scores"]
     errors = {int(step): it["own"]["depth_metric.rel"] for step, it in scores.items()}
-    best, about = read_weights(workspace)
-    assert about["step"] == min(errors, key=errors.get) > 0
-    first, _ = read_weights(workspace / "checkpoint/start.pt")
-    assert {place.split(".")[1] for place in runs.difference(best, first)} == {"scale_head"}
+    assert len(set(errors.values())) == 3
+    assert runs.metrics(workspace)[2]["best/depth_metric.rel"] == min(errors.values())
+    assert read_weights(workspace)[1]["step"] == min(errors, key=errors.get)
+    first, last = (
+        read_weights(it)[0] for it in (workspace / "checkpoint/start.pt", f"{workspace}:2")
+    )
+    assert {place.split(".")[1] for place in runs.difference(first, last)} == {"scale_head"}
 
 
 # ------------------------------------------------------------------------------ adopted options

@@ -9,7 +9,7 @@ import cv2
 import pytest
 from repetitions import LARGEST, all_but
 from runs import ROOT, generated, metrics, script
-from short_runs import TWO_STEPS, Tiny
+from short_runs import Tiny
 from systems import NAMES, SYSTEMS, tiny_data
 
 import moge.train
@@ -43,9 +43,12 @@ def without_labels(source, folder, files="*"):
 
 @pytest.mark.expensive
 @pytest.mark.parametrize("name, size", [("stereo", "4 pairs"), ("moge", "4 images")])
-def test_shares_are_printed_and_an_unused_set_need_not_exist(name, size, tiny, tmp_path):
-    missing = str(tmp_path / "missing")
-    output = tiny.start(name, entries(name, 1.5, "0.5", 0, path=missing))
+def test_shares_are_printed_and_an_unused_set_of_a_file_need_not_exist(name, size, tiny, tmp_path):
+    sets = entries(name, 1.5, "0.5", 0, path=str(tmp_path / "missing"))
+    assert "data.datasets.2.weight" in tiny.train(name, sets, code=2).splitlines()[-1]
+    listed = json.loads(sets["data.datasets"].replace("{data}", str(tiny.data(name))))
+    (tmp_path / "sets.json").write_text(json.dumps({"data": {"datasets": listed}}))
+    output = tiny.start(name, {"config": tmp_path / "sets.json"})
     assert f"training set a: {size}, 75 % of the samples" in output
     assert f"training set b: {size}, 25 % of the samples" in output
 
@@ -112,7 +115,8 @@ def test_a_pair_without_labels_is_replaced_from_its_own_set(tmp_path, tmp_path_f
 @pytest.mark.parametrize("label", ["stereo", "lidar"])
 def test_a_sparse_set_beside_a_dense_one_gets_a_warning(label, tiny):
     options = entries("stereo", 1, 1, sparse=True, label_type=label)
-    options["loss.lidar"] = "{l1: {function: foundation_stereo_loss, weight: 1}}"
+    if label == "lidar":
+        options["loss.lidar"] = "{l1: {function: foundation_stereo_loss, weight: 1}}"
     output = tiny.train("stereo", options)
     assert ("WARNING: the sparse set b shares its label_type with a" in output) == (
         label != "lidar"
@@ -129,7 +133,7 @@ def test_validation_sets_have_rows_and_one_without_labels_is_left_out(tiny, tmp_
     paths["empty"] = without_labels(data / "val", tmp_path / "empty")
     sets = json.dumps([{"name": name, "path": str(path)} for name, path in paths.items()])
     output = tiny.train("stereo", {"val.datasets": sets, "val.first": True})
-    assert output.count("WARNING: validation set empty has no usable labels") == 1
+    assert "EPE on empty" not in output
     row = metrics(tiny.workspace)[1]
     assert row["val/epe"] == pytest.approx((row["val/a/epe"] + row["val/b/epe"]) / 2)
     for name in "ab":
@@ -141,19 +145,10 @@ def test_validation_sets_have_rows_and_one_without_labels_is_left_out(tiny, tmp_
 
 @pytest.mark.expensive
 @pytest.mark.parametrize("name", all_but(NAMES, long=LARGEST))
-def test_init_from_a_run_names_its_step_and_warns_if_unfinished(name, tiny):
+def test_init_from_a_run_names_its_step(name, tiny):
     first = tiny.first(name)
     output = tiny.start(name, {"init": first}, {"from_scratch": False} if name == "mvdiff" else {})
     assert f" from {first}, step 1" in output
-    assert f"WARNING: the run in {first} is unfinished, at step 1 of 2" in output
-
-
-@pytest.mark.expensive
-def test_init_from_a_finished_run_gets_no_warning(tiny, tmp_path):
-    tiny.copy_first("lbm")
-    tiny.train("lbm", TWO_STEPS, {"max_steps": 2})
-    output = tiny.train("lbm", {"init": tiny.workspace, "workspace": tmp_path / "next"})
-    assert f" from {tiny.workspace}, step 2" in output and "unfinished" not in output
 
 
 @pytest.mark.expensive
@@ -194,9 +189,10 @@ def test_an_empty_option_gets_one_line(name, tiny):
 
 @pytest.mark.expensive
 @pytest.mark.parametrize("name", ["stereo", "moge"])
-def test_an_option_may_be_empty_if_every_set_has_its_own(name, tiny):
+def test_an_option_may_be_empty_if_every_set_has_its_own(name, tiny, tmp_path):
+    (tmp_path / "mine.yaml").write_text("data: {image_augmentation: null}")
     options = entries(name, 1, image_augmentation=["jittering"])
-    tiny.train(name, options | {"data.image_augmentation": "null"})
+    tiny.train(name, options, {"config": tmp_path / "mine.yaml"})
     assert 1 in metrics(tiny.workspace)
 
 

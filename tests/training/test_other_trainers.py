@@ -23,7 +23,6 @@ import stereo.command_line
 import stereo.weights
 from common import config
 from common.files.disk import tell_once
-from common.runtime import watch
 from common.validation import Validation
 from lbm.model import LBM
 
@@ -51,8 +50,7 @@ def command(tmp_path, tmp_path_factory, monkeypatch):
             found[3:3] = ["--config", str(tmp_path / "theirs.yaml")]
         return [word for word in found if not word.endswith("=None")]
 
-    yield words
-    watch.stop()
+    return words
 
 
 # ------------------------------------------------------------------------------ schedules
@@ -112,8 +110,8 @@ def test_a_rate_of_0_is_refused_before_any_work(name, schedule, command, monkeyp
 @expensive
 @pytest.mark.parametrize("name", BOTH)
 def test_a_frozen_encoder_may_have_a_rate_of_0(name, command, tmp_path):
-    options = {"encoder_lr": 0, "freeze_encoder": "true", "max_steps": 1}
-    script(*command(name, options, {"lr_scheduler": ONE_CYCLE}))
+    options = {"freeze_encoder": "true", "max_steps": 1}
+    script(*command(name, options, {"lr_scheduler": ONE_CYCLE, "encoder_lr": 0}))
     assert runs.metrics(tmp_path / "run")[1]["train/lr"] == pytest.approx(PEAK / 25)
 
 

@@ -160,12 +160,8 @@ def test_a_validation_gets_its_own_options(system, remedy, monkeypatch):
     assert has_sets(cfg.val) and not has_sets(parse(f"{command} --val off").val)
 
 
-def test_a_users_own_option_and_a_run_that_only_validates():
+def test_a_users_own_option_and_the_phase_of_the_run():
     cfg = parse("lbm batch_size=1")
     cfg["parallel"] = "ddp"
     assert out_of_memory.for_run(cfg, "training") == line_of(CHECKPOINTING, smaller("data.frames"))
-    cfg["validation"] = True
-    assert (
-        out_of_memory.for_run(cfg, "training")
-        == "Out of memory in validation: try a smaller val.memory_size"
-    )
+    assert out_of_memory.for_run(cfg, "validation") == out_of_memory.for_validation(cfg)

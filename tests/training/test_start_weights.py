@@ -168,6 +168,7 @@ def test_without_a_score_that_can_change_the_last_weights_count(tiny, tmp_path):
 def test_moge_is_chosen_by_the_score_of_the_head_that_trains(trained, first):
     parts = ("encoder", "neck", "points_head", "scale_head", "normal_head", "mask_head")
     model = torch.nn.ModuleDict({part: torch.nn.Linear(1, 1) for part in parts})
+    model.version = "v2"
     groups = [{"params": {"include": [f"{trained}.*"]}, "lr": 1e-3}, {"lr": 0}]
     optimizer = optim.build_optimizer(model, {"type": "AdamW", "params": groups})
     found = measures_of(model, [optimizer])

@@ -52,8 +52,10 @@ def test_a_run_that_went_back_shows_its_new_options_and_no_later_steps(tmp_path,
     for folder, lr, steps in ((tmp_path, 2e-4, [1, 2]), (tmp_path / "earlier_1", 1e-3, [1, 2, 3])):
         (shown,) = hparams(folder)
         assert shown["lr"] == lr and "grad_clip" in shown and "workspace" not in shown
-        for tag in ("loss/loss", "best/point_error", "val/samples"):
+        for tag in ("loss/loss", "best/point_error"):
             assert [step for step, _ in logged(folder, tag)] == steps
+        assert [step for step, _ in logged(folder, "val/samples")][-1] == steps[-1]
+        assert all((folder / f"vis/step_{step:08d}").is_dir() for step in steps if step > 1)
 
 
 def test_a_loss_term_that_one_run_lacks_makes_an_option_differ(tmp_path):
@@ -70,6 +72,7 @@ def test_a_loss_term_that_one_run_lacks_makes_an_option_differ(tmp_path):
 SLOW_SECOND_RANK = """
 import sys
 sys.path.insert(0, ".")
+from common import data, dist
 from stereo import train
 def slowly(read, keys, cfg, log, load=data.batches):
     for batches in load(read, keys, cfg, log):

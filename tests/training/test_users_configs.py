@@ -129,8 +129,6 @@ def test_val_off_turns_validation_off(name, tmp_path):
         ("moge", "loss.synthetic.normal=false"),
         ("moge", "loss.other=null"),
         ("stereo", "optimizer.params.0.params.exclude=null"),
-        ("moge", "optimizer={betas: [0.5, 0.9]}"),
-        ("stereo", "optimizer={betas: [0.5, 0.9]}"),
     ],
 )
 def test_a_wrong_value_ends_in_one_error_line(name, option, tmp_path):
@@ -138,6 +136,14 @@ def test_a_wrong_value_ends_in_one_error_line(name, option, tmp_path):
     for last in (option, written(tmp_path, option.replace("=", ": "))):
         (line,) = script(*words, last, code=2).splitlines()
         assert line.startswith("error: ") and option.partition("=")[0] in line
+
+
+@pytest.mark.parametrize("name", ["moge", "stereo"])
+def test_a_part_of_the_optimizer_merges_in_a_file_and_is_refused_if_typed(name, tmp_path):
+    in_file = parse(name, written(tmp_path, "optimizer: {betas: [0.5, 0.9]}"))
+    assert in_file == parse(name, "optimizer.betas=[0.5,0.9]") != parse(name)
+    with pytest.raises(ValueError, match="optimizer"):
+        parse(name, "optimizer={betas: [0.5, 0.9]}")
 
 
 @pytest.mark.parametrize(

@@ -136,7 +136,6 @@ def test_a_given_size_is_used_and_still_reaches_the_ends(system, in_file, tmp_pa
 @pytest.mark.parametrize(("more", "size"), [("", (56, 42)), ("data.match_aspect=true", (88, 26))])
 def test_a_typed_size_of_moge_yields_only_to_a_typed_switch(more, size, tmp_path):
     cfg, _ = opened("moge", tmp_path, [WIDE], f"init=small data.image_sizes=[[56,42]] {more}")
-    cfg.data.match_aspect = True  # as without `open_data`
     assert MoGeDataset(cfg.data).size_of(range(1), 0) == size
 
 
