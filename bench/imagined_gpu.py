@@ -245,7 +245,11 @@ def imagined_ranks(count: int):
         with fake_tensor.unset_fake_temporarily():
             return make_mesh()
 
+    def gather(values: list, value: object) -> None:  # the real one reads sizes from tensors
+        values[:] = [value] * count
+
     replaced = [
+        (torch.distributed, "all_gather_object", gather),
         (fully_shard_module, "_init_default_mesh", make_real_mesh),
         (DistributedDataParallel, "_ddp_init_helper", make_connected_reducer),
         (distributed, "_verify_param_shape_across_processes", lambda *args: None),

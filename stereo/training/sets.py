@@ -69,6 +69,9 @@ def build_validation(
             if key not in further_keys(source.pairs):
                 log.text(f"WARNING: {source.name} has no '{key}': validating without that input")
     run = _predictor(model, cfg)
+    # eval.py has no options for a part of a set, so it would print other scores
+    parts = [it.path for it in cfg.val.datasets or () if _is_part(it)]
+    whole_sets = [source for source in sets.held_out if source.path not in parts]
     return Validation(
         workspace,
         model,
@@ -78,10 +81,16 @@ def build_validation(
         measures=MEASURES,
         score=lambda scored, drawn: validate(run, scored, cfg, drawn, log.text),
         sheet=_SHEET,
-        eval_options=[_eval_options(source, cfg) for source in sets.held_out],
+        eval_options=[_eval_options(source, cfg) for source in whole_sets],
         baseline=("SGBM (OpenCV)", lambda scored: validate(sgbm, scored, cfg)),
         noun="pair",
     )
+
+
+def _is_part(entry: dict[str, Any]) -> bool:
+    """Whether an entry of `val.datasets` selects other pairs of its folder than eval.py does."""
+    usual = "test" if entry.get("format") == "sceneflow" else "all"
+    return bool(entry.get("exclude") or entry.get("index") or entry.get("split", usual) != usual)
 
 
 def _predictor(model: Any, cfg: Options) -> Method:
