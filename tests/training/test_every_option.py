@@ -53,6 +53,14 @@ EXCEPTIONS = {
     ("SILENT", "it is idle by its definition in default.yaml"): [
         "mvdiff-stage1 loss.snr_rule=paper",
         "mvdiff-stage1 noise.timestep_sharing=object",
+        "mvdiff-tiny lr_scheduler=cosine_with_restarts",
+    ],
+    ("SILENT", "it turns off what the run does not use anyway"): [
+        "pi3-small load_vggt=false",
+        "mvdiff-base loss.snr_gamma=null",
+    ],
+    ("ACCEPTED", "one of the patterns acts, and a warning names the other"): [
+        "mvdiff-tiny ?lora=2&lora_layers=[*.to_q,*.too_v]",
     ],
     ("UNUSED", "a single frame has no memory, and the run names its layers"): [
         "lbm-tiny data.frames=1"
