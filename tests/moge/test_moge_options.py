@@ -9,11 +9,12 @@ from runs import ROOT, checkpoint, metrics, script
 from test_moge_train import TINY, V2, images  # noqa: F401 - a fixture
 
 from common import config, optim
+from common.command_line import refuse_idle
 from common.log import Logger
 from common.weights import read_weights
 from moge import train, weights
 from moge.command_line import complete, parse
-from moge.training.loss_table import default_losses
+from moge.training.loss_table import default_losses, idle_terms_of_version_1
 
 CONFIGS = ROOT / "moge" / "configs"
 OWN = ["--config", str(CONFIGS / "own.yaml")]
@@ -80,6 +81,13 @@ def test_a_partial_table_of_losses_is_refused_unless_it_is_meant(file):
     with pytest.raises(ValueError, match=r"mine\.yaml.*synthetic\.global"):
         parse(file({"loss": table}))
     assert parse(file({"loss": table, "replace": ["loss"]})).loss == table
+
+
+@pytest.mark.parametrize("word", ["sfm.patch_16={}", "sfm.normal={}", "sfm.mask_l2.weight=0"])
+def test_a_term_of_version_2_is_turned_off_only_by_its_weight(word, version_2):
+    cfg = completed("--init", version_2, f"loss.{word}")
+    with pytest.raises(ValueError, match=f"--loss.{word.partition('=')[0]} "):
+        refuse_idle(cfg, idle_terms_of_version_1(cfg, weights.build(V2)))
 
 
 # ------------------------------------------------------------------------------ learning rates
