@@ -35,6 +35,8 @@ class Sheet:
 
     def join(self, sheets: Sequence[np.ndarray]) -> np.ndarray:
         """Puts sheets side by side, with the given columns only once."""
+        if len({sheet.shape[1] for sheet in sheets}) > 1:
+            raise ValueError("the validations' images have different columns")
         height = min(map(len, sheets))  # `val.drawn` may have changed, but the first rows match
         start = (sheets[0].shape[1] + GAP) * self.given // len(self.columns)
         parts = [sheets[0][:height]]

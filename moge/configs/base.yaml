@@ -57,6 +57,7 @@ low_resolution_training_steps: 800
 batch_size: 8
 checkpointing: features
 ema_decay: 0.99
+ema_warmup: false
 workspace: workspace/moge_base
 workers: 0
 log_every: 20

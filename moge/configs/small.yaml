@@ -38,6 +38,7 @@ low_resolution_training_steps: 0
 batch_size: 8
 checkpointing: false
 ema_decay: 0.998
+ema_warmup: false
 workspace: workspace/moge_small
 workers: 0
 log_every: 50
