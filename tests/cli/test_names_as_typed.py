@@ -3,12 +3,14 @@
 import importlib
 import json
 from dataclasses import replace
+from functools import partial
 
 import pytest
 from runs import ROOT, script
 
 from common import config
 from common.options import parse as parsing
+from common.options.names import keep_as_written
 
 COMMON = "workspace checkpoint init remote_cache data.replay_from val.keep"
 OPTIONS = {
@@ -72,7 +74,8 @@ def test_in_the_config_of_moge_s_evaluation(tmp_path):
     (tmp_path / "sets.yaml").write_text("2024_01: {path: 2024_02}")
     words = ["--checkpoint", "small", "--config", "sets.yaml"]
     assert "2024_02" in script(ROOT / "moge/eval.py", *words, code=2, cwd=tmp_path)
-    assert list(config.read(tmp_path / "sets.yaml", str)) == ["2024_01"]
+    as_written = partial(keep_as_written, option_of=str)
+    assert list(config.read(tmp_path / "sets.yaml", as_written)) == ["2024_01"]
 
 
 def test_words_with_a_meaning():

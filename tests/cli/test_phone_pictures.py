@@ -50,10 +50,10 @@ def test_the_reader(kind, tmp_path):
 
 INFER = {
     "lbm": "{0} --grid 2 --no_video",
-    "stereo": "{0} {0}_right --iters 1 --scale 1",
+    "stereo": "{0} {0}_right --iters 1 --scale 1 --format npz",
     "moge": "{0} --num_tokens 16 --fov_x 60",
     "pi3": "{0} --pixel_limit 1200",
-    "mvdiff": "{0} --steps 1",
+    "mvdiff": "{0} --steps 1 --assume_foreground",
 }
 
 
@@ -73,7 +73,8 @@ def test_a_system_gives_what_it_gives_for_the_upright_pixels(name, tmp_path):
         shutil.copytree(folder, f"{folder}_right")
         words = INFER[name].format(folder).split()
         script(f"{name}/infer.py", *words, "--checkpoint", "small", "--out", out)
-        files = [it for it in sorted(out.rglob("*.*")) if it.suffix in (".png", ".npy", ".npz")]
+        # mvdiff's results are its images. Those of the others have the inputs' names in captions
+        files = sorted(out.rglob("rgb_*.png" if name == "mvdiff" else "*.np[yz]"))
         results.append([content_of(path) for path in files])
     assert results[0]
     np.testing.assert_equal(*results)

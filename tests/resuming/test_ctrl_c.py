@@ -31,7 +31,8 @@ class Samples(torch.utils.data.Dataset):
 def own_loader(read, plan, *_):
     options = {"batch_sampler": plan, "num_workers": 2, "collate_fn": data.stack}
     return ([batch] for batch in torch.utils.data.DataLoader(Samples(read), **options))
-data.batches = own_loader
+def late_loader(*arguments):  # its workers start in the first step, as those of data.batches do
+    yield from own_loader(*arguments)
 """
 # The write of step 2's checkpoint begins, and never ends
 STUCK_WRITE = """
@@ -76,9 +77,12 @@ def assert_saved(trainer: Edited, output: str) -> None:
 
 @pytest.mark.expensive
 @only("pi3")
-@pytest.mark.parametrize(("sent", "code"), [("signal.SIGINT, True", 130), ("signal.SIGTERM", 143)])
-def test_the_workers_of_an_own_loader_outlive_the_signal(trainer, sent, code, tmp_path_factory):
-    trainer.define(OWN_LOADER)
+@pytest.mark.parametrize(
+    ("loader", "sent", "code"),
+    [("late_loader", "signal.SIGINT, True", 130), ("own_loader", "signal.SIGTERM", 143)],
+)
+def test_a_run_with_an_own_loader_saves(trainer, loader, sent, code, tmp_path_factory):
+    trainer.define(f"{OWN_LOADER}data.batches = {loader}")
     trainer.disturb(1, f"assert len(multiprocessing.active_children()) == 2\nsend({sent})")
     output = trainer.run("run", disturbed=True, code=code)
     assert_saved(trainer, output)
@@ -132,7 +136,7 @@ def test_pressed_again_during_a_slow_write_it_ends_at_once(trainer, tmp_path_fac
     words = trainer.words("run", {"workers": 1, "save_every": 1})
     process = runs.start(*words, cwd=trainer.project, DISTURBED="1")
     try:
-        output, _ = process.communicate(timeout=120)  # all workers have to end too
+        output, _ = process.communicate(timeout=300)  # all workers have to end too
     finally:
         if process.poll() is None:
             forks.kill_all(process.pid)

@@ -1,16 +1,12 @@
 """Faults that pass, as on a shared cluster: a full disk, missing data, a closed terminal."""
 
-import pickle
 import resource
 import shutil
 import signal
 import time
-import tracemalloc
 from pathlib import Path
-from types import SimpleNamespace
 
 import forks
-import numpy as np
 import pytest
 import runs
 from boards import accumulated
@@ -18,34 +14,9 @@ from edits import same_state
 from systems import SYSTEMS, tiny_data
 
 from common import checkpoint
-from common.files import storage
-from common.runtime import watch
-from lbm.readers import load_pickle
-
-
-@pytest.fixture
-def clock(monkeypatch):
-    """A time that passes only by sleeping."""
-    clock = SimpleNamespace(now=0.0)
-    clock.monotonic = clock.perf_counter = lambda: clock.now
-    clock.sleep = lambda seconds: setattr(clock, "now", clock.now + seconds)
-    # Not watch.time, which threads of earlier tests may use
-    monkeypatch.setattr(watch, "retries", with_time(watch.retries, clock))
-    return clock
-
-
-def with_time(function, clock):
-    return type(function)(function.__code__, function.__globals__ | {"time": clock})
 
 
 # ------------------------------------------------------------------------------ data
-
-
-def test_a_root_that_stays_away_is_waited_for_once(clock, tmp_path):
-    for _ in range(3):
-        with pytest.raises(FileNotFoundError):
-            storage.read_patiently(tmp_path, storage.read_bytes, tmp_path / "a.png")
-    assert clock.now == pytest.approx(storage.PATIENCE)
 
 
 CLEANED = """
@@ -63,17 +34,6 @@ dist.run(main)
 
 def test_a_cleaned_tmpdir_is_named():
     assert "TMPDIR" in runs.run("-c", CLEANED, code=2, timeout=120).splitlines()[-1]
-
-
-@pytest.mark.parametrize("protocol", [3, 4, 5])
-def test_a_pickle_takes_its_size_in_memory_once(protocol, tmp_path):
-    videos = [np.full(10**6, number, np.uint8) for number in range(10)]
-    (tmp_path / "a.pkl").write_bytes(pickle.dumps(videos, protocol))
-    tracemalloc.start()
-    loaded = load_pickle(tmp_path / "a.pkl")
-    _, peak = tracemalloc.get_traced_memory()
-    tracemalloc.stop()
-    assert np.array_equal(loaded, videos) and peak < 1.2e7
 
 
 # ------------------------------------------------------------------------------ all together

@@ -106,7 +106,7 @@ def test_other_initial_weights_are_refused(lab, straight):
 @each("lbm")
 def test_every_trainer_finds_an_incomplete_copy_of_its_data(lab):
     count = len(list(lab.data.glob(lab.system.samples)))
-    copy = lab.system.pruned(lab.data, lab.folder / "copy", count - 1)
+    copy = lab.system.pruned(lab.data, lab.folder / "copy", count - 2)  # mvdiff uses 4 of 5
     assert_refused(lab, command(lab), command(lab, data=copy), "data")
 
 

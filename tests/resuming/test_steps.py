@@ -187,16 +187,16 @@ THREE_HELD_OUT = {"pi3": {"val.samples.tartanair": 3}, "mvdiff": {"val.objects":
 @pytest.fixture
 def pair(name, tmp_path_factory):
     """A lab whose "run" has made 3 steps of 2 x 2 batches on two ranks, and has then scored three
-    samples. Its options are in `options`.
+    samples. Its options are in `options`. It has no dropout, which each rank would draw anew.
     """
     system = SYSTEMS[name]
     sizes = system.synth | ({"val_scenes": 3} if "val_scenes" in system.synth else {})
     data = runs.generated(tmp_path_factory, name, *(f"--{k}={v}" for k, v in sizes.items()))
     options = system.validate | NO_DROPOUT.get(name, {}) | THREE_HELD_OUT.get(name, {})
-    options |= {"max_steps": 3, "validate_every": 0, "save_every": 2}
+    options |= {"max_steps": 3, "validate_every": 100, "save_every": 2}
 
     def make(folder):
-        Lab(name, folder, data).run("run", options, {"accumulation": 2}, ranks=2)
+        Lab(name, folder, data).run("run", options, {"accumulation": 2}, ranks=2, no_dropout=True)
 
     pair = Lab(name, once(tmp_path_factory, f"pair_{name}", make), data)
     pair.options = options
@@ -205,7 +205,7 @@ def pair(name, tmp_path_factory):
 
 @every
 def test_two_ranks_that_accumulate_make_the_steps_of_one_process(lab, pair):
-    lab.run("run", pair.options, {"accumulation": 4}, data=pair.data)
+    lab.run("run", pair.options, {"accumulation": 4}, data=pair.data, no_dropout=True)
     one, two = lab.folder / "run", pair.folder / "run"
     assert curve(one, "train/lr") == curve(two, "train/lr")
     for tag in ("loss/loss", "train/grad_norm"):
@@ -245,7 +245,7 @@ ONE_TERM += ", initial: {function: initial_disparity_loss, weight: 0}"
 ABLATED = {
     "lbm": {"loss.uncertainty": 0.0, "loss.visibility": 0.0, "loss.candidates": 0.0},
     "stereo": {"loss": "{stereo: {" + ONE_TERM + "}}"},
-    "moge": {"loss.synthetic.mask.weight": 0.0},
+    "moge": {"loss.synthetic.mask_l2.weight": 0.0},
     "pi3": {"loss.translation": 0.0, "loss.rotation": 0.0},
 }
 

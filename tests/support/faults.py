@@ -361,6 +361,11 @@ def put_scaler(scale: float) -> None:
     torch.amp.GradScaler = lambda device, enabled=False: scaler(device, enabled=True)
 
 
+def put_no_dropout(_: bool) -> None:
+    """For a network that has no option for it."""
+    nn.Dropout.forward = lambda _, x: x
+
+
 def put_worse_scores(after: int) -> None:
     """The weights after this step have worse scores than any before."""
 
