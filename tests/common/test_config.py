@@ -609,7 +609,8 @@ def test_each_shipped_config_reads_back_equal(name, tmp_path):
     """As a run's config.yaml, which must repeat the run."""
     paths = list(filter(is_shipped, (ROOT / name / "configs").iterdir()))
     for path in paths:
-        cfg = parse_for(name, "--config", path)
+        below = [f"--config={path.with_stem('base')}"] if path.stem.startswith("base_") else []
+        cfg = parse_for(name, *below, "--config", path)
         config.save(cfg, tmp_path / "config.yaml")
         assert changes(cfg, parse_for(name, "--config", tmp_path / "config.yaml")) == {}, path
     assert len(paths) >= 3

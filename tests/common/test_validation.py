@@ -5,6 +5,7 @@
 import io
 import json
 import math
+import re
 import shlex
 import signal
 from contextlib import contextmanager
@@ -396,11 +397,10 @@ def test_the_printed_command_gives_the_score_of_the_table(name, tmp_path, tmp_pa
     system = SYSTEMS[name]
     options = (system.validate, {"workers": 0, "max_steps": 2})
     output = runs.script(*system.words(tiny_data(tmp_path_factory, name), tmp_path, *options))
-    first_row = next(line for line in output.splitlines() if "↑" in line or "↓" in line)
-    heading, score = first_row.split("  ")[0], first_row.split()[-1]
-    command = shlex.split(output.rpartition("Evaluate: python ")[2])
-    lines = runs.script(*command).splitlines()
-    assert any(line.startswith(heading) and score in line.split() for line in lines), lines
+    title, score = re.search(r"(?m)^(\w[\w ]*\w).* [↑↓] +(\S+)$", output).groups()
+    evaluated = runs.script(*shlex.split(output.rpartition("Evaluate: python ")[2]))
+    found = re.findall(rf"{title}\D*([\d.]+)", evaluated)
+    assert score in [f"{float(number):#.4g}" for number in found], output + evaluated
 
 
 def test_samples_are_drawn_side_by_side():

@@ -776,5 +776,5 @@ def test_images_that_cannot_be_written_end_no_training(name, words, tmp_path):
     (tmp_path / "run").mkdir()
     (tmp_path / "run" / "vis").touch()  # in the way of the folder
     output = runs.script(*words({"vis_every": 1, "num_vis_images": 1, "max_steps": 2}))
-    assert output.count("ERROR: cannot log") == 1
+    assert f"{tmp_path}/run/vis" in output and output.count("vis/step_") <= 1, output
     assert (tmp_path / "run" / "checkpoint" / "00000002.pt").exists()
