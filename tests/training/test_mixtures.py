@@ -112,15 +112,12 @@ def test_a_pair_without_labels_is_replaced_from_its_own_set(tmp_path, tmp_path_f
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("label", ["stereo", "lidar"])
-def test_a_sparse_set_beside_a_dense_one_gets_a_warning(label, tiny):
-    options = entries("stereo", 1, 1, sparse=True, label_type=label)
-    if label == "lidar":
-        options["loss.lidar"] = "{l1: {function: foundation_stereo_loss, weight: 1}}"
-    output = tiny.train("stereo", options)
-    assert ("WARNING: the sparse set b shares its label_type with a" in output) == (
-        label != "lidar"
-    )
+def test_a_sparse_set_beside_a_dense_one_can_have_its_own_loss(tiny):
+    options = entries("stereo", 1, 1, sparse=True, label_type="lidar")
+    options["loss.lidar"] = "{l1: {function: foundation_stereo_loss, weight: 1}}"
+    tiny.train("stereo", options, {"accumulation": 4})
+    row = metrics(tiny.workspace)[1]
+    assert row["loss/l1"] > 0 and row["loss/sequence"] > 0
 
 
 @pytest.mark.expensive

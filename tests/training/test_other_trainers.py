@@ -103,7 +103,8 @@ def test_a_rate_of_0_is_refused_before_any_work(name, schedule, command, monkeyp
     words = command(name, SYSTEMS[name].validate | {"encoder_lr": 0}, {"lr_scheduler": schedule})
     output = script(*words, code=2)
     [error] = [line for line in output.splitlines() if line.startswith("error")]
-    assert "lr_scheduler" in error and "--freeze_encoder" in error
+    option = "--encoder_lr" if schedule is ONE_CYCLE else "--freeze_encoder"
+    assert "lr_scheduler" in error and option in error
     assert "Traceback" not in output
 
 
