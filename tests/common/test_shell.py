@@ -13,7 +13,6 @@ from runs import ROOT
 
 from common.files import pickled
 from common.runtime.shell import command
-from moge.nets import pretrained
 from moge.readers import read_index
 
 
@@ -35,10 +34,9 @@ def test_the_advice_for_an_old_file_can_be_pasted(name, tmp_path, monkeypatch):
     torch.save({}, name, _use_new_zipfile_serialization=False)
     Path("torch.py").write_text("load = lambda path, *_, **__: path\nsave = print\n")
     advice = pickled.old_format_advice(Path(name), RuntimeError("zipfile format"))
-    for text in (advice, pretrained._old_format_advice(Path(name))):
-        line = command(sys.executable) + text.partition(": python")[2]
-        output = subprocess.check_output(line, shell=True, text=True)
-        assert output.removeprefix("./") == f"{name} converted.pt\n"
+    line = command(sys.executable) + advice.partition(": python")[2]
+    output = subprocess.check_output(line, shell=True, text=True)
+    assert output.removeprefix("./") == f"{name} converted.pt\n"
 
 
 def test_the_hint_at_a_missing_index_can_be_pasted(tmp_path, monkeypatch):

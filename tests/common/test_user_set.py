@@ -51,8 +51,8 @@ class Values:
         return self.source.item(index).further()[1]
 
 
-def loaded(source, workers, load=data.loader):
-    batches = list(load(Values(source), [[i] for i in range(len(source))], workers))
+def loaded(source, workers):
+    batches = list(data.loader(Values(source), [[i] for i in range(len(source))], workers))
     return {key: [batch[key][0].tolist() for batch in batches] for key in batches[0]}
 
 
@@ -230,7 +230,7 @@ instance = Set()
 
 @pytest.mark.expensive
 @pytest.mark.parametrize("name", one_of(["Set", "instance"], "Set"))
-def test_hdf5_is_opened_anew_in_every_worker(tmp_path, name):
+def test_hdf5_is_opened_anew_in_every_worker(tmp_path, name, monkeypatch):
     path = str(tmp_path / "set.h5")
     with h5py.File(path, "w") as file:
         for i in range(8):
@@ -240,7 +240,8 @@ def test_hdf5_is_opened_anew_in_every_worker(tmp_path, name):
     right = {"x": [[i] * 3 for i in range(8)], "letter": list(range(8))}
     assert loaded(source, 0) == loaded(source, 2) == right
     h5py.File(path, "a").close()  # refused while this process still reads it
-    assert loaded(source, 2, data.in_threads) == right
+    monkeypatch.setattr(data.system, "CAN_FORK", False)  # threads
+    assert loaded(source, 2) == right
 
 
 @pytest.mark.expensive
