@@ -262,7 +262,7 @@ def test_a_hang_in_the_first_batch_ends_the_run(lab):
 def test_killed_at_any_moment_the_run_comes_back_bit_for_bit(name):
     counts = drill(name, kills=10)
     assert counts["bit_exact"] == counts["kills"] == 10 > counts["before_the_first_checkpoint"], (
-        counts
+        json.dumps(counts)
     )
     assert counts["most_steps_lost"] <= 2 * counts["save_every"], counts
 

@@ -180,7 +180,11 @@ def test_what_is_not_finite_on_one_rank_is_skipped_on_all(lab):
 
 # ------------------------------------------------------------------------------ two ranks
 
-NO_DROPOUT = {"lbm": {"model.dropout": 0.0, "model.random_memory_mask_drop": 0.0}}
+REPEATABLE = {
+    "lbm": {"model.dropout": 0.0, "model.random_memory_mask_drop": 0.0},
+    # Its untrained gradient is chaotic: at the usual rate, rounding changes the third by a tenth
+    "stereo": {"optimizer.params.0.lr": 1e-10},
+}
 THREE_HELD_OUT = {"pi3": {"val.samples.tartanair": 3}, "mvdiff": {"val.objects": 3}}
 
 
@@ -192,7 +196,7 @@ def pair(name, tmp_path_factory):
     system = SYSTEMS[name]
     sizes = system.synth | ({"val_scenes": 3} if "val_scenes" in system.synth else {})
     data = runs.generated(tmp_path_factory, name, *(f"--{k}={v}" for k, v in sizes.items()))
-    options = system.validate | NO_DROPOUT.get(name, {}) | THREE_HELD_OUT.get(name, {})
+    options = system.validate | REPEATABLE.get(name, {}) | THREE_HELD_OUT.get(name, {})
     options |= {"max_steps": 3, "validate_every": 100, "save_every": 2}
 
     def make(folder):

@@ -124,7 +124,7 @@ def drill(name: str, kills: int, ranks: int = 2, seed: int = 0) -> dict:
                 moment = (workspace / "checkpoint", rng, span, in_save)
                 killed = counts["kills"] < kills and wait_and_kill(run, *moment)
                 text = run.output() if killed else run.end(timeout=1200)
-                resumed = re.search(r"resumed at step (\d+)", text)
+                resumed = re.search(r"(?:resumed|already finished) at step (\d+)", text)
                 wrong = []
                 if resumed and int(resumed[1]) != step:
                     wrong.append(f"resumed at {resumed[1]}, not {step}")
