@@ -42,7 +42,9 @@ def test_bench_compiles_what_the_trainer_compiles(name, tmp_path, tmp_path_facto
     monkeypatch.setattr("moge.training.compiling._compiled", record)  # without its cache
     monkeypatch.setattr(f"{name}.training.compiling.report_failures", print)  # a global effect
     options = {"max_steps": 1, "workers": 0, "compile": "true"}
-    options |= {"data.area_range": "[2000,2000]"} if name == "moge" else {}
+    if name == "moge":  # bench/ takes its size from the area
+        options["config"] = tmp_path / "area.yaml"
+        options["config"].write_text("data: {area_range: [2000, 2000]}")
     words = SYSTEMS[name].words(tiny_data(tmp_path_factory, name), tmp_path, options)
     script(*words)
     expected = set(regions)

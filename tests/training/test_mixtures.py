@@ -115,9 +115,11 @@ def test_a_pair_without_labels_is_replaced_from_its_own_set(tmp_path, tmp_path_f
 def test_a_sparse_set_beside_a_dense_one_can_have_its_own_loss(tiny):
     options = entries("stereo", 1, 1, sparse=True, label_type="lidar")
     options["loss.lidar"] = "{l1: {function: foundation_stereo_loss, weight: 1}}"
-    tiny.train("stereo", options, {"accumulation": 4})
+    tiny.train("stereo", options, {"accumulation": 8})
     row = metrics(tiny.workspace)[1]
-    assert row["loss/l1"] > 0 and row["loss/sequence"] > 0
+    for term in ("l1", "sequence"):
+        (value,) = [it for tag, it in row.items() if tag.startswith("loss/") and tag.endswith(term)]
+        assert value > 0
 
 
 @pytest.mark.expensive
