@@ -249,6 +249,8 @@ def configured_step(
     move = move or (lambda module: module.to(device))
     log = Logger("unused", unit="image" if system == "pi3" else "sample")
     log.text = partial(print, file=sys.stderr)
+    if system == "moge":  # whose step compiles its losses by this option
+        cfg.compile = cfg.compile and compiling
     arguments, batch, options = PARTS[system](cfg, move)
     batch |= {"position": torch.arange(cfg.batch_size), "bad": []}
     model = move(train.build_model(cfg, _NO_WEIGHTS, **arguments, log=log))
