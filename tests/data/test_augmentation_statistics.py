@@ -867,7 +867,7 @@ def test_moge_sets_are_drawn_by_weight(watch):
 def test_moge_image_sizes(watch, file):
     words = [ONE_SET] if file == "default.yaml" else []
     cfg, images = moge_images(watch, file, "batch_size=1", "accumulation=1", *words)
-    records = watch.read(lambda step: next(images.plan(cfg, step, step + 1))[0], range(256))
+    records = watch.read(lambda step: next(images.plan(cfg, step))[0], range(256))
 
     _, width, height = np.array([record.sample for record in records]).T
     assert_uniform(width * height, 250_000, 1_000_000, rounding=0.002)

@@ -1,7 +1,5 @@
 """The text in check.png, and in pi3's picture of the validation samples."""
 
-from types import SimpleNamespace
-
 import cv2
 import numpy as np
 import pytest
@@ -9,8 +7,7 @@ from runs import script
 
 from common.draw import colorize
 from common.files import check_picture
-from common.images import write_image
-from common.validation import Validation
+from common.scoring.pictures import Sheet
 from pi3 import draw
 from stereo.formats.names import shown_name
 from stereo.readers import list_pairs
@@ -82,12 +79,8 @@ def test_pi3_s_validation_row_shows_errors_cameras_and_frames(written):
     assert row(poses * np.nan)["cameras"].shape == exact["cameras"].shape
 
 
-def test_pictures_with_other_columns_are_not_joined(tmp_path):
-    for step, width in enumerate([60, 100, 100]):
-        image = np.zeros((8, width, 3), np.uint8)
-        write_image(tmp_path / "vis" / f"step_{step:08d}" / "val_samples.png", image)
-    validation = SimpleNamespace(log=SimpleNamespace(folder=tmp_path), columns=draw.COLUMNS)
-    validation.given = 2
-    validation.place = lambda step: (step, "val/samples")
-    assert Validation.compare(validation, [0, 2]) is None
-    assert Validation.compare(validation, [1, 2]).shape == (8, 163, 3)
+def test_pictures_with_other_columns_are_not_joined():
+    narrow, wide = (np.zeros((8, width, 3), np.uint8) for width in (60, 100))
+    with pytest.raises(ValueError, match="columns"):
+        Sheet(draw.COLUMNS).join([narrow, wide])
+    assert Sheet(draw.COLUMNS).join([wide, wide]).shape == (8, 163, 3)

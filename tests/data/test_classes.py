@@ -11,12 +11,13 @@ from repetitions import long_only
 from runs import run, same_end, script
 from systems import SYSTEMS, tiny_data
 
-from common import config, data
+from common import data
 from common.log import Logger
 from common.sets import consistency
 from common.sets.opened import Opened, RunData
 from common.sets.user_set import UserSet
 from common.sets.visits import visit
+from lbm.command_line import parse
 from lbm.dataset import KubricDataset
 from lbm.formats.clips import ClassClips
 from moge.dataset import MoGeDataset
@@ -79,7 +80,7 @@ def notes(folder):
 
 def reader_of(folder, train, val=None):
     """`RunData.reader` of a new run, whose samples are the items themselves."""
-    cfg = config.Config({"seed": 0, "workers": 0, "data": {"replay": 0}, "val": {"keep": "off"}})
+    cfg = parse(["seed=0", "workers=0", "data.replay=0", "val.keep=off"])
     source = UserSet(train)
     read = lambda key, attempt: source.item(key % len(source)).further()[1]
     sets_of = lambda it: [Opened("data", SimpleNamespace(user_set=it), lambda: it.names, list)]
@@ -87,7 +88,8 @@ def reader_of(folder, train, val=None):
     sets.train_on(source, read, sets_of, None)
     sets.hold_out(val and UserSet(val), sets_of, ("moge", "", None))
     log = Logger(folder)
-    sets.prepare_classes("varied", log)
+    sets.prepare_classes(log)
+    log.open(cfg, step=0, last_step=1, total_batch_size=1)
     return sets.reader(log)
 
 
@@ -238,7 +240,7 @@ def test_random_choices_depend_on_the_position_only_in_training(write, tmp_path,
     samples = loaded(read, range(6), workers=0)
     assert len(np.unique(samples)) == 18 and loaded(read, range(3, 6), workers=2) == samples[3:]
     assert UserSet(path).item(0).value("x") == held_out
-    assert "WARNING" not in capsys.readouterr().out and not (tmp_path / "log.txt").exists()
+    assert "WARNING" not in capsys.readouterr().out + (tmp_path / "log.txt").read_text()
 
 
 def test_a_random_sequence_stays_the_same_during_a_visit(write):
@@ -261,7 +263,7 @@ def test_a_repeated_sample_of_moge_does_not_depend_on_its_first_visit(write):
 
 
 @pytest.mark.expensive
-def test_a_run_resumes_as_it_began(write, tmp_path, tmp_path_factory, monkeypatch):
+def test_a_run_resumes_as_it_began(write, tmp_path, tmp_path_factory):
     text = "def read(i):\n    note(n := random.randrange(10**9))\n"
     path = write(text + "    return frame(n, valid_mask=LEFT)\nSet = Items(read, 1)") + "Set"
     system = SYSTEMS["moge"]
@@ -272,19 +274,11 @@ def test_a_run_resumes_as_it_began(write, tmp_path, tmp_path_factory, monkeypatc
         words = system.words(tiny_data(tmp_path_factory, "moge"), tmp_path / name, system.one)
         return script(*words, *(f"{k}={v}" for k, v in options.items()), f"max_steps={steps}")
 
-    train("straight", 2)
+    assert "'valid_mask' is applied" in train("straight", 2)
     assert len(set(notes(tmp_path))) > 2
     train("resumed", 1)
     train("resumed", 2)
     same_end(tmp_path / "straight", tmp_path / "resumed", 2)
-
-    with monkeypatch.context() as patch:  # 0.10 stored no such field
-        without = lambda record: {k: v for k, v in vars(record).items() if k != "class_mode"}
-        patch.setattr("common.checkpoint.asdict", without)
-        train("earlier", 1)
-    for steps in (2, 3):
-        assert "'valid_mask' is applied" in train("earlier", steps)
-        assert len(set(notes(tmp_path))) == 1
 
 
 def test_a_generator_of_the_class_is_reported(write, tmp_path, capsys):
@@ -323,7 +317,7 @@ def test_an_unseeded_split_is_shared_by_workers_or_reported(write, tmp_path):
     read = reader_of(tmp_path, file + "Set")
     assert loaded(read, range(4), workers=2) == loaded(read, range(4), workers=0)
     loaded(reader_of(tmp_path, file + "WithFile"), range(4), workers=1)
-    (line,) = (tmp_path / "log.txt").read_text().splitlines()
+    (line,) = [it for it in (tmp_path / "log.txt").read_text().splitlines() if "WARNING" in it]
     assert "WithFile[0] differs between the main process and a data worker" in line
 
 

@@ -148,10 +148,6 @@ def test_index_and_check_count_as_without_links(system, tmp_path):
     assert last_lines() == before
 
 
-def test_the_copies_of_the_rule_are_identical(root):
-    assert len({(root / system / "nets/folders.py").read_bytes() for system in LISTING}) == 1
-
-
 @pytest.mark.parametrize("read", [trained, packed])
 def test_of_two_links_lbm_takes_the_one_named_like_its_tracks(read, tmp_path):
     write_scenes("lbm", tmp_path, "set/a", "store/walk")

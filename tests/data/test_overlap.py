@@ -120,14 +120,15 @@ def files_in(folder, contents):
 
 def opened(folder, count):
     paths = [f"{folder}/{number}" for number in range(count)]
-    files = SampleFiles(count, lambda: zip(paths, paths, strict=True), lambda: paths)
+    files = SampleFiles(count, lambda: zip(paths, paths, strict=True))
     return Opened(folder.name, None, lambda: paths, lambda: paths, files=files)
 
 
 def check(held_out, trained):
     lines = []
     images = overlap.images_of([trained], lines.append)
-    overlap.HeldOut("validation", [held_out], lines.append).check_training(trained.paths(), images)
+    checked = overlap.HeldOut("validation", [held_out], lines.append)
+    checked.check_training(trained.paths(), images, is_new=False)  # a new run refuses equal paths
     return lines
 
 

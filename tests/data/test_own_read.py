@@ -76,7 +76,8 @@ SUBCLASSES = {"lbm": Clips, "stereo": Pairs, "moge": Images, "pi3": Sequences, "
 @pytest.mark.parametrize("name", all_but(SYSTEMS, long=LARGEST))
 def test_a_subclass_with_its_own_read(name, tmp_path, tmp_path_factory, monkeypatch, capsys):
     train = import_module(f"{name}.train")
-    open_theirs = train.open_data
+    sets = import_module(f"{name}.training.sets")
+    open_theirs = sets.open_data
     keys = []
 
     class Noting(SUBCLASSES[name]):
@@ -89,7 +90,7 @@ def test_a_subclass_with_its_own_read(name, tmp_path, tmp_path_factory, monkeypa
         (opened[0] if isinstance(opened, tuple) else opened).__class__ = Noting
         return opened
 
-    monkeypatch.setattr(train, "open_data", open_data)
+    monkeypatch.setattr(sets, "open_data", open_data)
     options = {"workers": 0, "vis_every": 0, "accumulation": 1, "batch_size": 4, "max_steps": 2}
     _, *words = SYSTEMS[name].words(tiny_data(tmp_path_factory, name), tmp_path, options)
     assert runs.call(train.main, *words) == 0

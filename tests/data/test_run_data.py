@@ -57,5 +57,5 @@ def test_replayed_samples_count_as_trained_on(tmp_path, tmp_path_factory):
     system = SYSTEMS["stereo"]
     data = tiny_data(tmp_path_factory, "stereo")
     options = {"data.replay": 0.5, "data.replay_from": data / "val", "max_steps": 1, "workers": 0}
-    output = script(*system.words(data, tmp_path, system.one, system.validate, options))
-    assert "validation samples are trained on" in output
+    output = script(*system.words(data, tmp_path, system.one, system.validate, options), code=2)
+    assert "trained on" in output and str(data / "val") in output

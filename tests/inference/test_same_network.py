@@ -74,7 +74,8 @@ def run(name, tmp_path_factory) -> SimpleNamespace:
         if name in ON_A_RUN:
             words = [*rates(name, 1e-4), "--validate_every", 0]
             fine_tune(tmp_path_factory, name, folder / "base", *words)
-        words = ["--lora", 2, *rates(name, 1e-2), *f"{INHERITED[name]} {REPEATED[name]}".split()]
+        words = ["--lr", 1e-2] if name == "moge" else rates(name, 1e-2)  # only its factors train
+        words += ["--lora", 2, *f"{INHERITED[name]} {REPEATED[name]}".split()]
         fine_tune(tmp_path_factory, name, folder / "run", *words, init=base_in(folder))
         round_factors(folder / "run")
         convert(name, folder / "run", folder / "adapter.safetensors", "--lora_only")
@@ -130,7 +131,7 @@ def test_a_run_that_continues_without_learning_infers_the_same(run, tmp_path, tm
 @pytest.mark.expensive
 def test_a_weak_adapter_is_not_rounded_away_in_16_bit_weights(tmp_path, tmp_path_factory):
     workspace, adapter = tmp_path / "run", tmp_path / "adapter.safetensors"
-    fine_tune(tmp_path_factory, "moge", workspace, "--lora", 2, *rates("moge", 1e-5))
+    fine_tune(tmp_path_factory, "moge", workspace, "--lora", 2, "--lr", 1e-5)
     round_factors(workspace)
     convert("moge", workspace, adapter, "--lora_only")
     merged = tmp_path / "merged.safetensors"

@@ -549,7 +549,9 @@ def assert_from_pi3(source, folder: Path, *words) -> ModelCard:
 def test_a_run_that_stored_only_names_is_traced_while_they_last(official, train, tmp_path):
     first = train("pi3", "first", init="official")
     second = train("pi3", "second", init=first)
-    for number, run in enumerate([first, second]):  # as version 0.11 wrote them
+    for number, (run, init) in enumerate({first: "official", second: first}.items()):
+        record = {"weights": {"init": (str(init), "digest")}}  # as version 0.11 wrote them
+        torch.save({"record": record}, run / "checkpoint/00000001_optimizer.pt")
         file = find_weights(run)
         content = torch.load(file, weights_only=True)
         content.pop("provenance", None)
@@ -597,7 +599,7 @@ def test_the_origin_survives_lora_and_further_fine_tuning(official, train, tmp_p
     train("pi3", "first", init="official", lora=2, max_steps=2)  # resumed
     convert("pi3", first, tmp_path / "factors.safetensors", "--lora_only")
     second = train("pi3", "second", init=first)
-    continued = train("pi3", "continued", checkpoint=second, max_steps=2)
+    continued = train("pi3", "continued", init=first, checkpoint=second, max_steps=2)
     shutil.rmtree(first)
     assert_from_pi3(second, tmp_path)
     shutil.rmtree(second)
