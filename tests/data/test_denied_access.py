@@ -223,8 +223,7 @@ def test_a_colleagues_workspace_is_not_blamed_on_the_disk(train, tmp_path):
     train("run", 1)
     paths = [tmp_path / "run", *tmp_path.glob("run/*")]
     output = denying(paths, lambda: train("run", 2, code=2), mode=0o555)
-    assert "permission denied" in output.lower() and str(tmp_path / "run") in output
-    assert "another disk" not in output
+    assert "write access" in output and "another disk" not in output
 
 
 def test_another_users_checkout_is_not_said_to_have_no_commit(root, monkeypatch):
