@@ -21,7 +21,6 @@ from common.training import free_sections
 from common.weights import NoRandomInit
 from common.zoo.ancestry import ancestor_of
 
-from .model import MoGe
 from .training import official_configs
 from .training.loss_table import CONFIGS, idle_terms_of_version_1, losses_for
 from .training.preserve import idle_terms
@@ -190,7 +189,7 @@ def _set_decay(cfg: Options, decay: Given) -> None:
         put(cfg, decay, f"{section}.weight_decay", number_of(decay))
 
 
-def check_encoder(model: MoGe, cfg: Options) -> None:
+def check_encoder(model: Any, cfg: Options) -> None:
     """Raises ValueError if the encoder is trainable although an option requires it to be frozen."""
     if not any(weight.requires_grad for weight in model.backbone.parameters()):
         return
@@ -201,7 +200,7 @@ def check_encoder(model: MoGe, cfg: Options) -> None:
         raise ValueError(f"checkpointing=features needs a frozen encoder: {remedy}")
 
 
-def idle_options(cfg: Options, model: MoGe, sets: RunData) -> Iterator[Idle]:
+def idle_options(cfg: Options, model: Any, sets: RunData) -> Iterator[Idle]:
     """Yields (option patterns, reason) for options that have no effect. See `refuse_idle`."""
     yield from idle_encoder_rate(cfg, model.backbone)
     yield from _idle_rates(cfg)

@@ -46,6 +46,8 @@ def parse(words: Sequence[str], doc: str, schema: Schema) -> Options:
             path = _locate(text, schema)
             files.pop(path, None)  # a file that is named again wins again
             files[path] = config.read(path, partial(names.keep_as_written, option_of=option_of))
+            if not files[path] and os.environ.get("RANK", "0") == "0":
+                print(f"WARNING: config file {path} is empty")
         else:
             typed.append((key, _typed_value(key, text, defaults)))
     cfg = build(schema, files, typed)
@@ -242,7 +244,7 @@ def _check(cfg: Options) -> None:
         if find(cfg, key) is None:
             raise ValueError(f"'{key}' is empty: set a value, or remove the key")
     for key in ("batch_size", "accumulation", *schema.counts):
-        value = find(cfg, key)
+        value: Any = find(cfg, key)
         if value is not MISSING and (value or 0) < 1:
             raise ValueError(f"{key} must be at least 1, not {value}")
     if cfg.get("seed", 0) >= 2**64:

@@ -19,11 +19,10 @@ from common.options.values import Options
 from common.runtime import scope
 from common.training.compiling import can_compile, report_failures
 
-from ..model import MoGe
 from ..nets.regions import running
 
 
-def speed_up(model: MoGe, cfg: Options, log: Logger) -> None:
+def speed_up(model: Any, cfg: Options, log: Logger) -> None:
     """Compiles the encoder's blocks in place, if `cfg.compile` is on. Call this before DDP."""
     if not (cfg.compile and can_compile(log.text)):
         return

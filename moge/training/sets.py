@@ -53,7 +53,7 @@ def open_sets(workspace: Workspace) -> RunData:
     return sets
 
 
-def describe_labels(model: MoGe, sets: RunData, log: Logger) -> None:
+def _describe_labels(model: MoGe, sets: RunData, log: Logger) -> None:
     """Logs which data sets train the metric scale, and extra keys that miss the network."""
     if has_output(model, "metric_scale"):
         for source in sets.train.sources:
@@ -76,6 +76,7 @@ def build_validation(
     """Scores `ema`, or `model` if that is None, on the held-out images, and in a fine-tuning on
     those that measure forgetting.
     """
+    _describe_labels(model, sets, workspace.log)
     cfg = workspace.cfg
     device = next(model.parameters()).device
     method = predictor(ema or model, num_tokens=model.num_tokens_range[1])
@@ -161,6 +162,7 @@ def samples_to_show(sets: RunData, log: Logger) -> list[data.Batch]:
 def draw_samples(model: nn.Module, shown: list[data.Batch], step: int, log: Logger) -> None:
     """Writes the predictions for the samples of `samples_to_show` to vis/ and TensorBoard."""
     if shown:
-        picture, points = draw_predictions(model, shown, log.folder / "vis" / f"step_{step:08d}")
+        folder = log.folder / "vis" / f"step_{step:08d}"
+        picture, (points, colours) = draw_predictions(model, shown, folder)
         log.image(step, "train/comparison", picture)
-        log.points(step, "train/points", *points, [np.eye(4)])
+        log.points(step, "train/points", points, colours, [np.eye(4)])

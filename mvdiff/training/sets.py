@@ -44,7 +44,7 @@ def open_sets(workspace: Workspace, frozen: Frozen) -> tuple[RunData, Shown]:
         if held_out:
             log.text(f"for validation: {held_out.check()}")
     if held_out:
-        counts = count_objects(dataset.names), count_objects(held_out.names)
+        counts = [count_objects(it.names or ()) for it in (dataset, held_out)]
         log.text(f"{counts[0]} for training, {counts[1]} held out")
     sets = with_held_out(training_data(dataset, cfg), held_out)
     sets.count = len(dataset) + (len(held_out) if held_out and not cfg.val.root else 0)
@@ -136,7 +136,7 @@ def _eval_options(cfg: Options, held_out: int, dtype: torch.dtype | None) -> lis
     options |= {key: cfg.data[key] for key in ("condition_view", "resolution", "crop")}
     options |= {"seed": cfg.seed, "amp": _AMP[dtype]}
     words = [word for key, it in options.items() if it is not None for word in (f"--{key}", it)]
-    return words if cfg.data.check else [*words, "--no_check"]
+    return [*words] if cfg.data.check else [*words, "--no_check"]
 
 
 def build_sampling(

@@ -129,7 +129,7 @@ def draw_samples(
     rows = []
     for number in range(cfg.num_vis_images):
         sample = samples[_UNUSED + number]
-        disparity = with_further(run, sample)(sample["left_image"], sample["right_image"])
+        disparity = with_further(run, sample)(sample["left_image"], sample["right_image"], None)
         row = write_sample(log.folder / "vis", step, number, sample, disparity)
         if number < 4:
             rows.append((sample["name"], row))

@@ -3,9 +3,8 @@
 import numpy as np
 import pytest
 import torch
-from runs import ROOT, run
+from runs import ROOT, generated, run
 from test_pi3_memory import SIZES
-from systems import tiny_data
 
 from mvdiff.weights import load_model
 
@@ -48,7 +47,11 @@ for script, words, before in (
 
 @pytest.mark.expensive
 def test_only_pi3s_infer_under_amp_uses_tf32_convolutions(tmp_path, tmp_path_factory):
-    data = tiny_data(tmp_path_factory, "pi3")
+    data = generated(
+        tmp_path_factory,
+        "pi3",
+        *"--scenes 1 --size 48x64 --frames 4 --val_scenes 0 --fov 50 70".split(),
+    )
     images = data / "scene000/color"
     output = run("-c", PRINTS_SWITCHES, data, images, tmp_path / "out", gpu="h100")
     assert [line for line in output.splitlines() if line.startswith("switches:")] == [

@@ -114,7 +114,7 @@ def test_pi3_computes_what_transformers_does(sizes, tmp_path):
     words = ["--config", f"{ROOT}/pi3/configs/tiny.yaml", f"encoder_weights={tmp_path}"]
     cfg = pi3_train.parse([*words, "model.enc_heads=16"])
     lines = []
-    pi3_weights.adopt_encoder(cfg, None, lines.append)
+    pi3_weights.adopt_encoder(cfg, lines.append)
     assert "enc_heads 2" in lines[0]
     model = pi3_weights.build_model(cfg)
     pi3_weights.initial_weights(model, cfg)
@@ -141,7 +141,7 @@ def test_moge_2_follows_the_width_and_depth(tmp_path):
     encoder = {"backbone": "dinov2_vitl14", "intermediate_layers": [11, 23]}
     model = {"encoder": encoder, "scale_head": {"dims": [1024, 8, 1]}}
     cfg = Config({"model": model, "backbone_weights": tmp_path})
-    adopt_encoder(cfg, None, print)
+    adopt_encoder(cfg, print)
     assert cfg.model.encoder.intermediate_layers == [2, 5]
     assert cfg.model.encoder.backbone.endswith("_reg") and cfg.model.scale_head.dims == [24, 8, 1]
 

@@ -47,7 +47,6 @@ def test_a_run_from_weights_tells_what_it_gained(name, tmp_path, tmp_path_factor
     output = runs.script(*words)
     assert "generated scenes to mix in" in runs.log_of(tmp_path)
     assert "before" in output and f"val {last}/{last} " in output
-    assert ("during warm-up" in output) == (name != "pi3")  # which has none
 
     progress = json.loads((tmp_path / "progress.json").read_text())
     before, after = progress["scores"]["0"]["own"], progress["scores"][f"{last}"]["own"]

@@ -92,19 +92,20 @@ def test_git_has_no_symbolic_link():
 
 @pytest.mark.expensive
 @pytest.mark.parametrize("workers", one_of([0, 3], 3))
-def test_threads_give_the_batches_of_processes(workers):
+def test_threads_give_the_batches_of_processes(workers, monkeypatch):
     def read(key, attempt):
         if key == 5 and attempt == 0:
             raise ValueError("damaged")
         return {"x": data.rng(0, key, attempt).random(3), "name": f"sample {key}"}
 
     plan = [[2 * i, 2 * i + 1] for i in range(10)]
-    threads = list(data.in_threads(data.Guarded(read), iter(plan), workers))
-    processes = list(data.in_processes(data.Guarded(read), plan, 1))
+    processes = list(data.loader(data.Guarded(read), plan, 1))
+    monkeypatch.setattr(system, "CAN_FORK", False)
+    threads = list(data.loader(data.Guarded(read), iter(plan), workers))
     assert len(threads) == 10 and len(threads[2]["bad"]) == 1
     assert runs.difference(threads, processes) == []
     with pytest.raises(dist.Failure, match="attempts failed"):
-        next(data.in_threads(data.Guarded(lambda *_: 1 / 0), plan, workers))
+        next(data.loader(data.Guarded(lambda *_: 1 / 0), plan, workers))
 
 
 @pytest.mark.expensive

@@ -182,6 +182,7 @@ def fine_tuning(tmp_path: Path) -> list[str]:
         shutil.copy(data / ".train.txt", tmp_path / "run" / name / ".val.txt")
         (tmp_path / "run" / name / "done").touch()
     words = f"--config moge/configs/own.yaml --init small data.datasets.0.path={data} max_steps=1"
+    words += f" val.datasets.0.path={shutil.copytree(data, tmp_path / 'held_out')}"
     words += " val.datasets.0.split=.train.txt val.images=1 data.check=false accumulation=1"
     words += f" workers=0 workspace={tmp_path}/run"
     return ["-m", "trainers3d.moge.train", *words.split()]

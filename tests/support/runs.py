@@ -221,7 +221,7 @@ STARTED_FROM = (".run.checkpoint", ".run.asked", ".run.sources", ".run.options.c
 OF_LAUNCH = tuple(
     f".run.{part}.{key}"
     for part in ("asked", "options", "sources")
-    for key in ("workspace", "max_steps")
+    for key in ("workspace", "max_steps", "workers")
 )
 
 
