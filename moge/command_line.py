@@ -228,7 +228,7 @@ def idle_options(cfg: Options, model: Any, sets: RunData) -> Iterator[Idle]:
         yield "model.encoder", "model.encoder_options has the size: set its embed_dim and so on"
     for number, entry in enumerate(cfg.data.datasets):
         key = f"data.datasets.{number}"
-        if entry.get("weight") == 0:
+        if entry.get("weight") == 0 and not cfg.is_typed(f"{key}.weight"):
             yield f"{key}.path", f"{key}.weight is 0"
     if not cfg.data.replay:
         yield "data.replay_label_type", "data.replay is 0"

@@ -158,7 +158,8 @@ def idle_options(cfg: Options, model: Pi3) -> Iterator[Idle]:
         samples = f"val.samples.{name}"
         if not cfg.val.samples[name] and not cfg.is_typed(samples):  # as by --val null
             yield f"data.{name}.test_root", f"{samples} is 0"
-        if not weight and not cfg.val.samples[name]:
+        is_left_out = cfg.is_typed(f"data.weights.{name}")  # on purpose, as the README does it
+        if not (weight or cfg.val.samples[name] or is_left_out):
             keys = [f"data.{name}.{key}" for key in cfg.data[name] if key != "test_root"]
             yield " ".join(keys), f"data.weights.{name} is 0"
     if cfg.data.resolution:
