@@ -183,6 +183,8 @@ def _replaces(cfg: Options, section: str, part: dict[str, Any]) -> bool:
     before = cfg.get(section) or {}
     if section != "loss":
         return value.get("type", before.get("type")) != before.get("type")
+    if find(part, "model.encoder") is not MISSING:  # a network of its own, with its own losses
+        return True
     for label, row in value.items():
         if dropped := [name for name in before.get(label) or () if name not in (row or ())]:
             fault = f"`loss` replaces the whole table, and lacks {label}.{dropped[0]}"

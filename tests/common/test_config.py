@@ -547,6 +547,8 @@ def test_a_partial_table_of_losses_is_refused(recipe, file):
     partial = "loss: {synthetic: {points: {weight: 5}}}"
     assert "synthetic.normal" in refused(recipe, file(partial))
     assert recipe(file(f"{partial}\nreplace: [loss]")).loss == yaml.safe_load(partial)["loss"]
+    own_network = file(f"{partial}\nmodel: {{encoder: other}}")
+    assert recipe(own_network).loss == yaml.safe_load(partial)["loss"]
     dotted = "loss.synthetic.points.weight"
     assert changes(recipe(), recipe(file(f"{dotted}: 5"))) == {dotted: 5}
 
