@@ -295,7 +295,7 @@ def test_samples_from_a_store_equal_those_from_a_folder(
     def take(read, plan, *_):
         raise Begun(read(next(iter(plan))[0], 0))
 
-    monkeypatch.setattr(data, "Batches", take)
+    monkeypatch.setattr(data, "batches", take)
     train = importlib.import_module(f"{name}.train")
     samples = []
     for number, where in enumerate((folder, address)):

@@ -116,7 +116,7 @@ def test_pi3_computes_what_transformers_does(sizes, tmp_path):
     lines = []
     pi3_weights.adopt_encoder(cfg, lines.append)
     assert "enc_heads 2" in lines[0]
-    model = pi3_weights.build_model(cfg)
+    model = pi3_weights.network_of_run(cfg)
     pi3_weights.initial_weights(model, cfg)
     image = torch.rand(1, 3, 42, 70)
     expected = theirs(image).last_hidden_state[:, -15:]

@@ -427,7 +427,7 @@ def test_in_16_bit_with_checkpointing_and_a_frozen_trunk():
         ("--init null", "no weights for unet: pass --init with"),
         ("--data.root no/such/data", "no/such/data: no such folder of renderings"),
         ("--val.pictures mvdiff/tiny/vae", "mvdiff/tiny/vae: no images found ("),
-        ("--checkpoint 77", "00000077.pt"),
+        ("--checkpoint 77", "no step 77"),
         (
             "--noise.one_step true --prediction_type epsilon",
             "unless prediction_type is v_prediction",

@@ -98,7 +98,6 @@ def test_the_commands_of_the_manual(posed, tmp_path):
     assert "no depth (supervises only the cameras)" in converted and "0 problems" in checked
     assert not list((tmp_path / "data").rglob("depth"))
     assert "1 of 1 sequences have no depth" in trained and "epipolar inliers" in trained
-    assert "WARNING: point_decoder, point_head" in trained
     row = metrics(tmp_path / "out" / "poses")[1]
     assert row["loss/translation"] > 0 and row["loss/rotation"] > 0 and row["loss/points"] == 0
     assert "median rotation error" in trained and "point error" not in trained

@@ -233,7 +233,7 @@ def put_full_disk(first: int, last: int, again: int = 10**9, limit: int = 65536)
     may; from `again` on it may not. Each save is tried at once, not in the background.
     """
 
-    def save(original, workspace, state):
+    def save(original, workspace, state, *_):  # without waiting for room
         original(workspace, state)
         workspace.wait()
 

@@ -57,6 +57,7 @@ EXCEPTIONS = {
     ],
     ("SILENT", "it turns off what the run does not use anyway"): [
         "pi3-small load_vggt=false",
+        "moge-no-normals loss.synthetic.normal.function=edge_loss",  # of a term with weight 0
         "mvdiff-base loss.snr_gamma=null",
     ],
     ("ACCEPTED", "one of the patterns acts, and a warning names the other"): [
