@@ -12,7 +12,7 @@ from typing import Any
 
 from . import checkpoint, config, dist
 from .checkpoint import State
-from .options.values import Options
+from .options.values import TYPED, Options
 
 EARLIER = "0.22 or earlier"  # the version in the record of a migrated run
 _Recipe = dict[str, Any]
@@ -51,6 +51,9 @@ def load_plain(workspace: Path, cfg: Options) -> State:
 
     total_batch_size = options.batch_size * options.accumulation * dist.world_size()
     run = {"options": config.plain(options), "asked": config.plain(asked), "sources": {}}
+    if method == "mvdiff" and recipe.get("init") and cfg.is_typed("init"):  # as at its start
+        run["asked"]["init"] = cfg.init
+        run["sources"]["init"] = TYPED
     run |= {"files": [], "checkpoint": "latest", "version": EARLIER}
     return {
         "model": saved["model"] | saved.get("trained", {}),

@@ -98,3 +98,14 @@ def test_a_typed_option_changes_the_run_or_is_refused(tmp_path):
     assert "model.embed_dim" in runs.script(*words, "model.embed_dim=32", code=2)
     runs.script(*words, "--lr", 0.25, "max_steps=3")
     assert config.read(tmp_path / "plain/config.yaml").lr == 0.25
+
+
+@pytest.mark.expensive
+def test_mvdiff_takes_the_init_that_its_run_began_with(tmp_path):
+    words = command("mvdiff", "13f0513", tmp_path)
+    path = file_in(tmp_path / "plain")
+    saved = torch.load(path, weights_only=True)
+    torch.save(saved | {"recipe": saved["recipe"] | {"init": "first"}}, path)
+    for step in (2, 3):
+        output = runs.script(*words, "--init", "first", f"max_steps={step + 1}")
+        assert f"resumed at step {step}" in output
