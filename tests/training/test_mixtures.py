@@ -45,10 +45,12 @@ def without_labels(source, folder, files="*"):
 @pytest.mark.parametrize("name, size", [("stereo", "4 pairs"), ("moge", "4 images")])
 def test_shares_are_printed_and_an_unused_set_of_a_file_need_not_exist(name, size, tiny, tmp_path):
     sets = entries(name, 1.5, "0.5", 0, path=str(tmp_path / "missing"))
-    assert "data.datasets.2.weight" in tiny.train(name, sets, code=2).splitlines()[-1]
     listed = json.loads(sets["data.datasets"].replace("{data}", str(tiny.data(name))))
     (tmp_path / "sets.json").write_text(json.dumps({"data": {"datasets": listed}}))
-    output = tiny.start(name, {"config": tmp_path / "sets.json"})
+    in_file = {"config": tmp_path / "sets.json"}
+    error = tiny.train(name, in_file, {"data.datasets.2.path": "mine"}, code=2).splitlines()[-1]
+    assert "data.datasets.2.weight" in error
+    output = tiny.start(name, in_file)
     assert f"training set a: {size}, 75 % of the samples" in output
     assert f"training set b: {size}, 25 % of the samples" in output
 
