@@ -21,7 +21,7 @@ from torch import Tensor, nn
 from bench.imagined_gpu import imagined_ranks
 from common import data, dist, optim
 from common.log import Logger
-from common.options.values import Options
+from common.options import Options
 from common.skips import Skips
 from lbm.nets.deform_attn import describe_kernel
 from moge.training import preserve as moge_preserve

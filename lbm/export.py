@@ -20,10 +20,9 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
-from common import config, dist
-from common.export import OnnxFile, check_out, export
-from common.options import settings
-from common.zoo.messages import NAMES, tell_weights
+from common import config, dist, settings
+from common.tools.onnx import OnnxFile, check_out, export
+from common.weights import NAMES, tell_weights
 
 from .inference.network import check_memory_size
 from .model import LBM, MEMORY, at_frame, at_queries, closeness, encode

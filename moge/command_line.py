@@ -8,18 +8,15 @@ from typing import Any
 
 import torch
 
-from common import config, optim, schedule
+from common import command_line, config, optim, schedule
+from common import options as parsing
 from common.command_line import Idle, add_group, check_choice, check_loss_rows, check_numbers
 from common.command_line import follows_data, groups_naming, idle_encoder_rate, inherited, inside
 from common.command_line import is_overridden, number_of, only_entry, path_of, put, put_default
 from common.files import storage
-from common.options import parse as parsing
-from common.options.precedence import yield_to
-from common.options.values import Given, Options, Schema
-from common.sets.opened import RunData
-from common.training import free_sections
-from common.weights import NoRandomInit
-from common.zoo.ancestry import ancestor_of
+from common.options import Given, Options, Schema, yield_to
+from common.run_data import RunData
+from common.weights import NoRandomInit, ancestor_of
 
 from .training import official_configs
 from .training.loss_table import CONFIGS, idle_terms_of_version_1, losses_for
@@ -78,7 +75,7 @@ def _refuse_replaced_rates(cfg: Options) -> None:
 def _translate(cfg: Options) -> None:
     cfg.model = with_given_arguments(cfg.defaults.model, cfg)
     check_loss_rows(cfg)
-    free_sections.check_sections(cfg)
+    command_line.check_sections(cfg)
     data = cfg.last_given("data.root")
     if data and not is_overridden(cfg, data, "data.datasets"):
         _set_data(cfg, data)
@@ -212,16 +209,16 @@ def idle_options(cfg: Options, model: Any, sets: RunData) -> Iterator[Idle]:
     used = {it.source.label_type for it in sets.trained}
     if cfg.data.replay and cfg.data.replay_from == "generated":
         used.add("synthetic")
-    yield from free_sections.idle_losses(cfg, used)
+    yield from command_line.idle_losses(cfg, used)
     yield from idle_terms(cfg)
     yield from idle_terms_of_version_1(cfg, model)
     if getattr(model, "scale_head", None) is None:
         terms = config.flatten({"loss": {label: cfg.loss.get(label) for label in sorted(used)}})
         keys = [key.removesuffix(".function") for key in terms if terms[key] == "metric_scale_loss"]
         yield " ".join(keys), "the model has no scale head: see model.scale_head in v2.json"
-    yield from free_sections.overridden_by_sets(cfg)
-    yield from free_sections.idle_in_schedule(cfg.lr_scheduler)
-    yield from free_sections.idle_in_groups(cfg, model)
+    yield from command_line.overridden_by_sets(cfg)
+    yield from command_line.idle_in_schedule(cfg.lr_scheduler)
+    yield from command_line.idle_in_groups(cfg, model)
     sizes = cfg.model.get("encoder_options") or {}
     is_sized = {"embed_dim", "depth", "num_heads"} <= sizes.keys()
     if is_sized and cfg.last_given("model.encoder") and not cfg.model.encoder.endswith("_reg"):

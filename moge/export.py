@@ -21,8 +21,8 @@ import torch
 from torch import Tensor, nn
 
 from common import config, dist
-from common.export import OnnxFile, check_out, export
-from common.zoo.messages import NAMES, tell_weights
+from common.tools.onnx import OnnxFile, check_out, export
+from common.weights import NAMES, tell_weights
 
 from .model import PATCH, MoGe, MoGeV1, MoGeV2
 from .nets.dinov2 import DINOv2

@@ -22,10 +22,10 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
 import numpy as np
 
 from common import config, dist
+from common.files.frames import relative_paths
 from common.files.outputs import Item, Outputs, add_overwrite, unstaged
-from common.files.photographs import relative_paths
 from common.images import write_image
-from common.inference import digest_of
+from common.tools.inference import digest_of
 
 from .draw import depth_picture, normal_picture, normals_of, unproject, write_point_cloud
 from .formats.instances import refuse_class

@@ -4,12 +4,11 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from common import config
+from common import options as parsing
 from common.command_line import Idle, check_choice, check_numbers, put
-from common.options import parse as parsing
-from common.options.values import NULLABLE, Options, Schema
-from common.sets.user_set import is_class
-from common.weights import read_weights
-from common.zoo.ancestry import ancestor_of
+from common.options import NULLABLE, Options, Schema
+from common.user_data import is_class
+from common.weights import ancestor_of, read_weights
 
 from .model import UNet
 from .readers import lacks_normals

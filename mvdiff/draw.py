@@ -6,7 +6,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from common.files.check_picture import captioned, stacked
+from common.draw import captioned, stacked
 
 CHECK_LEGEND = [
     "Normals, in the axes of the input view: red faces right, green up, blue the camera.",

@@ -6,14 +6,13 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from common.command_line import SWITCH, Idle, check_choice, check_numbers, check_steps, inside
-from common.command_line import idle_encoder_rate, is_overridden, path_of, put, put_default
+from common import options as parsing
+from common.command_line import SWITCH, Idle, check_choice, check_numbers, check_steps
+from common.command_line import idle_encoder_rate, inside, is_overridden, path_of, put, put_default
 from common.command_line import refuse_mixture
 from common.config import Config
-from common.options import parse as parsing
-from common.options.precedence import yield_to
-from common.options.values import NULLABLE, Given, Options, Schema
-from common.zoo.ancestry import ancestor_of
+from common.options import NULLABLE, Given, Options, Schema, yield_to
+from common.weights import ancestor_of
 
 from .model import Pi3
 from .weights import adopt_encoder, stored_arguments

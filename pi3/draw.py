@@ -6,9 +6,8 @@ import cv2
 import numpy as np
 from torch import Tensor
 
-from common.draw import BLACK, at_height, colorize, contact_sheet, text_width, with_captions
-from common.draw import with_title
-from common.files.check_picture import Scale, captioned, side_by_side, stacked
+from common.draw import BLACK, Scale, at_height, captioned, colorize, contact_sheet, side_by_side
+from common.draw import stacked, text_width, with_captions, with_title
 
 from .formats.samples import BATCH_KEYS
 from .nets.geometry import transform

@@ -7,8 +7,7 @@ from pathlib import Path
 import cv2
 import numpy as np
 
-from common.draw import colorize
-from common.files.check_picture import Scale, captioned
+from common.draw import Scale, captioned, colorize
 from common.images import write_image
 
 ERROR_LIMIT = "4 px"  # what red stands for in `draw_error`

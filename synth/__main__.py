@@ -7,8 +7,8 @@ import argparse
 import importlib
 from pathlib import Path
 
-from common.runtime import system
-from common.runtime.memory import free_ram
+from common import system
+from common.memory import free_ram
 
 WRITERS = ("lbm", "stereo", "moge", "pi3", "mvdiff", "rooms")
 _BYTES = 100  # per pixel, less than any renderer needs

@@ -20,8 +20,9 @@ from pathlib import Path
 
 import numpy as np
 
+from common.files.depth import write_depth
 from common.files.disk import write_whole
-from common.files.png import write_depth, write_png16
+from common.files.images import write_png16
 from synth import output
 from synth.scene import render
 from synth.world import make_view

@@ -16,9 +16,9 @@ from pathlib import Path
 import cv2
 import numpy as np
 
+from common import system
+from common.bars import progress_bar
 from common.files.disk import refuse_url, write_whole
-from common.runtime import system
-from common.runtime.bars import progress_bar
 from synth.scene import RENDERER
 
 JPEG = (cv2.IMWRITE_JPEG_QUALITY, 96)

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import numpy as np
 
-from common.files.fingerprints import content_digest, fingerprints
-from common.files.photographs import list_photographs
+from common.files.disk import content_digest, fingerprints
+from common.files.frames import list_photographs
 from synth.texture import Material
 
 SHARE = 0.8  # fraction of the materials that are replaced by photographs

@@ -19,8 +19,8 @@ from pathlib import Path
 
 import numpy as np
 
+from common.files.depth import encode_fsd
 from common.files.disk import write_whole
-from common.files.png import encode_fsd
 from synth import output
 from synth.scene import Camera, posed_parts, render, visible
 from synth.world import make_view

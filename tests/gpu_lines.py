@@ -18,7 +18,7 @@ import coverage
 ROOT = Path(__file__).resolve().parents[1]
 FOLDERS = ("common", "lbm", "stereo", "moge", "pi3", "mvdiff")
 WHOLE = (
-    "common/runtime/gpu.py",
+    "common/gpu.py",
     "lbm/nets/deform_attn.py",
     "lbm/nets/msda_*.py",
     "lbm/nets/recompute.py",

@@ -26,8 +26,9 @@ import cv2
 import numpy as np
 from PIL import Image
 
-from ..runtime.versions import is_older
-from .disk import DiskFull, blame, is_full, tell_once
+from ..errors import DiskFull, is_full
+from ..system import is_older
+from .disk import blame, tell_once
 from .images import HEIF, IMAGES, REMEDY, UNREAD, VIDEOS
 
 if TYPE_CHECKING:

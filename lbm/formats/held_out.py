@@ -14,12 +14,12 @@ from typing import Any
 import numpy as np
 
 from common import dist
+from common.errors import caught
 from common.files import storage
 from common.files.disk import tell_once
-from common.runtime.errors import caught
-from common.sets.opened import Opened, RunData
-from common.sets.sample_files import Image, SampleFiles
-from common.sets.user_set import is_class
+from common.overlap import Image, SampleFiles
+from common.run_data import Opened, RunData
+from common.user_data import is_class
 
 from ..dataset import KubricDataset, clips_of, opened_clips, reference_source
 from ..readers import FILES, find_files, frame_ids, list_videos, make_sample, resize_video

@@ -5,8 +5,7 @@ from pathlib import Path
 
 from common.files import storage
 from common.files.frames import list_frames
-from common.sets.image_ids import load_ids
-from common.sets.sample_files import Image
+from common.overlap import Image, load_ids
 
 ARRAYS = ("frames.npy", "frames.jpg.npz")  # the prepared frames: lossless, and as JPEGs
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import numpy as np
 
-from common.inference import progress
+from common.tools.inference import progress
 
 
 def write_csv(

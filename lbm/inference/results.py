@@ -11,14 +11,13 @@ import numpy as np
 from torch import Tensor
 
 from common.draw import sheet
+from common.errors import in_one_line, plural
 from common.files.disk import blame
-from common.files.faults import in_one_line
 from common.files.outputs import Item, Outputs, content_of, unstaged
 from common.files.video import Mp4Writer
 from common.images import write_image
-from common.inference import progress
-from common.runtime.io_threads import ahead, in_threads
-from common.runtime.words import plural
+from common.threads import ahead, in_threads
+from common.tools.inference import progress
 
 from ..draw import Drawing, colours
 from .csv_tracks import write_csv

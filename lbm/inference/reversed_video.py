@@ -7,7 +7,7 @@ from zlib import crc32
 import numpy as np
 
 from common.files.video import VideoReader
-from common.runtime.memory import free_memory
+from common.memory import free_memory
 
 _PART_BYTES = 2**28  # maximum size of the decoded frames held in memory at once
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import numpy as np
 
+from common.files.frames import list_photographs
 from common.files.images import IMAGES, read_visible
-from common.files.photographs import list_photographs
 from common.files.video import VideoReader
 
 from .reversed_video import read_backwards

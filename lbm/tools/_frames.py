@@ -6,8 +6,8 @@ from pathlib import Path
 import cv2
 import numpy as np
 
+from common.bars import progress_bar
 from common.images import read_image
-from common.runtime.bars import progress_bar
 
 
 class Frames:

@@ -10,7 +10,7 @@ import numpy as np
 from common.files import copies, storage
 from common.files.outputs import Item, Outputs
 from common.files.packed import packed_at
-from common.sets.image_ids import follow_move, load_ids, save_ids
+from common.overlap import follow_move, load_ids, save_ids
 
 from ..formats.prepared import ARRAYS, first_frame, first_images
 from ..readers import find_tracks, load_npy, read_npz

@@ -8,10 +8,10 @@ from pathlib import Path
 import torch
 
 from common import config, dist
-from common.runtime.bars import phase
-from common.runtime.gpu import DEVICES
-from common.runtime.memory import is_exhausted
-from common.zoo.pretrained import included
+from common.bars import phase
+from common.errors import is_exhausted
+from common.gpu import DEVICES
+from common.pretrained import included
 
 from ..model import MoGe
 from ..weights import load_model, round_weights

@@ -14,11 +14,10 @@ from pathlib import Path
 import numpy as np
 
 from common.draw import colorize
+from common.errors import NotFinite, plural
 from common.files.video import Frame, Mp4Writer, VideoReader
-from common.inference import progress
-from common.runtime.errors import NotFinite
-from common.runtime.io_threads import ahead, in_threads
-from common.runtime.words import plural
+from common.threads import ahead, in_threads
+from common.tools.inference import progress
 
 from ..draw import disparity_limits
 

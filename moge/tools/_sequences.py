@@ -5,7 +5,7 @@ from pathlib import Path
 
 from common.files import storage
 from common.files.outputs import Item
-from common.sets.sources import Source, Sources
+from common.tools.convert import Source, Sources
 
 FILES = ("image.jpg", "depth.png", "meta.json")
 # Callback(sources, instance names, all sequence names), run before a conversion is marked finished

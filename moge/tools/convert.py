@@ -16,7 +16,7 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
     __spec__ = spec_from_file_location(f"{__package__}.convert", __file__)
 
 from common import dist
-from common.zoo import card, convert
+from common.tools import publish
 
 from ..eval import MEASURES
 from ..model import kind_and_arguments
@@ -33,7 +33,7 @@ _OFFICIAL = {*_V1.split(), *_STACKS, "scale_head"}
 # Of a stack: the official code has one value for all levels, and takes a list of norms for none
 _SINGLE = ("dim_times_res_block_hidden", "res_block_in_norm", "res_block_hidden_norm")
 _CODE = "https://github.com/microsoft/MoGe"
-_SYSTEM = card.System(
+_SYSTEM = publish.System(
     "moge", "MoGe", "3-D points from one image", "depth-estimation", _CODE, MEASURES
 )
 
@@ -75,30 +75,30 @@ def _unofficial_parts(arguments: dict) -> list[str]:
 
 def main() -> None:
     words = "a .pt file for the official code, a .safetensors file, or FOLDER/ to upload"
-    args = convert.parse(__doc__, file_of, words)
-    weights, about = convert.read(args)
+    args = publish.parse(__doc__, file_of, words)
+    weights, about = publish.read(args)
     refuse_moge3(weights, about, args.input)
     arguments = _in_official_form(arguments_of(about, args.input))
     stored = {"provenance": args.provenance} if args.provenance else {}
-    with convert.writing(args, "model.pt") as path:
+    with publish.writing(args, "model.pt") as path:
         content = {"model_config": arguments, "model": weights} | stored
-        convert.save(path, weights, stored | {"config": arguments}, content)
+        publish.save(path, weights, stored | {"config": arguments}, content)
     print(f"{args.output}: {len(weights)} tensors, no optimizer state")
 
     version = kind_and_arguments(arguments)[0].version
     module = f"moge.model.{version}"
     note = f"note: pass --version {version} to the official scripts, or use {module}.MoGeModel"
     if own := _unofficial_parts(arguments):
-        note = f"{card.CANNOT_LOAD}: they use {' and '.join(own)}"
+        note = f"{publish.CANNOT_LOAD}: they use {' and '.join(own)}"
         note += f". {module} may fail silently: use moge/infer.py"
     elif path.suffix == ".safetensors":
         note = "note: the official code cannot read .safetensors: export a .pt file for it"
-    loading = card.code(
+    loading = publish.code_block(
         "python",
         f"from {module} import MoGeModel  # its scripts need --version {version}",
         'model = MoGeModel.from_pretrained("OWNER/NAME")  # or the path of model.pt',
     )
-    convert.finish(args, _SYSTEM, loading, [note])
+    publish.finish(args, _SYSTEM, loading, [note])
 
 
 if __name__ == "__main__":

@@ -14,10 +14,10 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
+from common import scope
+from common.compiling import can_compile, report_failures
 from common.log import Logger
-from common.options.values import Options
-from common.runtime import scope
-from common.training.compiling import can_compile, report_failures
+from common.options import Options
 
 from ..nets.regions import running
 

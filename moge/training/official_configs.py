@@ -8,7 +8,7 @@ import math
 
 from common.command_line import put
 from common.config import Config
-from common.options.values import Options
+from common.options import Options
 
 from ..weights import NO_MOGE3, has_refiner
 

@@ -8,11 +8,11 @@ import torch
 from torch import nn
 
 from common import config, data, dist
+from common.draw import Sheet
 from common.log import Logger
-from common.scoring.pictures import Sheet
-from common.scoring.results import Measure
-from common.sets.opened import RunData
-from common.sets.user_set import is_class
+from common.run_data import RunData
+from common.scores import Measure
+from common.user_data import is_class
 from common.validation import Validation
 from common.workspace import Workspace
 

@@ -7,8 +7,8 @@ from itertools import permutations
 import cv2
 import numpy as np
 
-from common.sets import verdict
-from common.sets.verdict import Finding
+from common import verdict
+from common.verdict import Finding
 
 from ..nets.camera import normal_rotations
 

@@ -8,9 +8,8 @@ from pathlib import Path
 
 from common.files import copies, storage
 from common.files.packed import address_of, packed_at
-from common.sets.image_ids import load_ids
-from common.sets.sample_files import Image, ImageId, id_of
-from common.sets.user_set import is_class
+from common.overlap import Image, ImageId, id_of, load_ids
+from common.user_data import is_class
 
 from ..readers import RECORD, Renderings, find_objects
 from .cache import REMEDY, Cache

@@ -9,8 +9,8 @@ import torch
 from PIL import Image
 
 from common.files import storage
+from common.files.frames import list_photographs
 from common.files.images import IMAGES
-from common.files.photographs import list_photographs
 
 from ..nets import clip
 from .masks import read_cut_out

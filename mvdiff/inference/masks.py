@@ -8,13 +8,11 @@ import cv2
 import numpy as np
 
 from common.files import storage
-from common.files.cached import until_changed
 from common.files.depth import fit_depth
 from common.files.disk import tell_once
-from common.files.frames import list_frames
+from common.files.frames import MAP_NAME, has_aspect, list_frames, name_of, pair_with
 from common.files.images import read_rgba
-from common.files.pairing import pair_with
-from common.files.photographs import MAP_NAME, has_aspect, name_of
+from common.files.storage import until_changed
 
 WORDS = ("mask", "matte", "alpha")  # words that mark a file name as a mask
 FOLDERS = ("mask", "masks", "alpha", "mattes")  # mask folders, inside or next to the image folder

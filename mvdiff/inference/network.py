@@ -7,10 +7,10 @@ import numpy as np
 import torch
 
 from common import config, dist
-from common.options.settings import fill_in
-from common.runtime.bars import phase
-from common.runtime.gpu import DEVICES
-from common.zoo.messages import NAMES
+from common.bars import phase
+from common.gpu import DEVICES
+from common.settings import fill_in
+from common.weights import NAMES
 
 from ..weights import Networks, load_model, round_weights
 from . import settings

@@ -28,9 +28,9 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from common import config, data, dist
+from common.errors import plural
 from common.files.outputs import Item, Outputs, add_overwrite
 from common.files.storage import read_json
-from common.runtime.words import plural
 
 from ..augment import compose
 from ..dataset import MultiViewDataset

@@ -1,8 +1,8 @@
 """Applies torch.compile to the UNet, for `compile=true`. The frozen encoders stay eager."""
 
+from common.compiling import can_compile, report_failures
 from common.log import Logger
-from common.options.values import Options
-from common.training.compiling import can_compile, report_failures
+from common.options import Options
 
 from ..model import UNet
 

@@ -11,12 +11,10 @@ from typing import Any
 
 from torch import nn
 
-from common import dist
+from common import dist, provenance
 from common.checkpoint import State
-from common.weights import read_tensors
+from common.weights import find_weights, read_tensors
 from common.workspace import Workspace
-from common.zoo import provenance
-from common.zoo.find import find_weights
 
 from ..model import UNet
 from ..weights import build_unet_config, folder_of, load_frozen, mismatch, read_config

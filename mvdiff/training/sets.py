@@ -6,17 +6,15 @@ from typing import Any
 import torch
 from torch import nn
 
-from common import data, dist
+from common import data, dist, watch
 from common.checkpoint import State
-from common.draw import sample_sheet, with_captions
+from common.draw import Sheet, sample_sheet, with_captions
 from common.log import due, skipping_plot
-from common.options.values import Options
-from common.runtime import watch
-from common.scoring.pictures import Sheet
-from common.sets.opened import RunData
+from common.options import Options
+from common.provenance import about_weights
+from common.run_data import RunData
 from common.validation import Validation
 from common.workspace import Workspace
-from common.zoo.provenance import about_weights
 
 from ..baselines import face_camera
 from ..dataset import MultiViewDataset, open_data, read_pictures, training_data, with_held_out

@@ -6,7 +6,7 @@ both cameras.
 
 import numpy as np
 
-from common.sets.consistency import Frames, Match
+from common.rgbd.consistency import Frames, Match
 
 NEAR = 0.01  # largest distance of an inlier from the epipolar line, in image widths
 

@@ -8,11 +8,11 @@ import cv2
 import numpy as np
 
 from common.files import storage
-from common.files.cached import until_changed
 from common.files.cameras import pinhole
 from common.files.disk import blame, safe_join
 from common.files.images import read_image
-from common.sets.rgbd import Frame
+from common.files.storage import until_changed
+from common.rgbd.frames import Frame
 
 from .colmap_text import Registered, read_cameras, read_images
 from .listed import ListedFrames

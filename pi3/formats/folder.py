@@ -9,14 +9,11 @@ import numpy as np
 from common.files import storage
 from common.files.depth import check_scale, fit_depth, is_stretched, some_stored
 from common.files.disk import tell_once
-from common.files.frames import list_frames
+from common.files.frames import has_aspect, list_frames, pair_with
 from common.files.index import InScenes, Listing
-from common.files.pairing import pair_with
-from common.files.photographs import has_aspect
 from common.files.storage import list_folders
 from common.files.tables import is_pose, read_pose, with_pose
-from common.sets.folders import COLOUR, DEPTH, camera_of, list_pairs, part_of, read_frame
-from common.sets.rgbd import Frame
+from common.rgbd.frames import COLOUR, DEPTH, Frame, camera_of, list_pairs, part_of, read_frame
 
 from . import sampling
 

@@ -9,7 +9,7 @@ import numpy as np
 from common.files import storage
 from common.files.cameras import pinhole
 from common.files.index import InScenes, Listing
-from common.sets.rgbd import Frame
+from common.rgbd.frames import Frame
 
 from . import sampling
 

@@ -5,12 +5,12 @@ from pathlib import Path
 import numpy as np
 
 from common.files import storage
-from common.files.cached import until_changed
 from common.files.depth import read_depth
 from common.files.disk import blame
 from common.files.frames import list_frames
 from common.files.images import read_image
-from common.sets.rgbd import Frame
+from common.files.storage import until_changed
+from common.rgbd.frames import Frame
 
 from .folder import to_opencv
 from .listed import ListedFrames, vga_camera

@@ -8,12 +8,12 @@ from pathlib import Path
 import numpy as np
 
 from common.files import storage
-from common.files.cached import until_changed
 from common.files.cameras import pinhole
 from common.files.disk import blame
 from common.files.frames import list_frames
 from common.files.images import read_image
-from common.sets.rgbd import Frame
+from common.files.storage import until_changed
+from common.rgbd.frames import Frame
 
 from .listed import ListedFrames, without_depth
 

@@ -13,8 +13,8 @@ from collections.abc import Iterable, Iterator, Sequence
 import numpy as np
 from numpy.random import Generator
 
-from common.sets import rgbd
-from common.sets.rgbd import is_metric
+from common.rgbd import frames as rgbd
+from common.rgbd.frames import is_metric
 
 PATCH = 14  # sides of images are multiples of it
 

@@ -9,7 +9,7 @@ from common.files import storage
 from common.files.disk import blame
 from common.files.frames import list_frames
 from common.files.images import read_image
-from common.sets.rgbd import Frame
+from common.rgbd.frames import Frame
 
 from .listed import ListedFrames
 

@@ -10,13 +10,13 @@ from pathlib import Path
 import numpy as np
 
 from common.files import storage
-from common.files.cached import until_changed
 from common.files.cameras import pinhole
 from common.files.disk import blame, safe_join
 from common.files.frames import list_frames
 from common.files.images import read_image
+from common.files.storage import until_changed
 from common.files.tables import read_table
-from common.sets.rgbd import Frame
+from common.rgbd.frames import Frame
 
 from .colmap_text import make_pose
 from .listed import ListedFrames, without_depth

@@ -29,11 +29,11 @@ from typing import Any
 
 import numpy as np
 
-from common.runtime.words import a_type
-from common.sets.consistency import WIDEST, field_of_view
-from common.sets.item import Item, Mistake
-from common.sets.rgbd import Frame
-from common.sets.user_set import UserSet
+from common.errors import a_type
+from common.items import Item, Mistake
+from common.rgbd.consistency import WIDEST, field_of_view
+from common.rgbd.frames import Frame
+from common.user_data import UserSet
 
 from . import sampling
 from .folder import check_form, to_opencv, without_scale

@@ -7,7 +7,7 @@ import numpy as np
 from common.files.depth import read_depth
 from common.files.frames import list_frames
 from common.files.images import read_image
-from common.sets.rgbd import Frame
+from common.rgbd.frames import Frame
 
 from .listed import ListedFrames
 

@@ -28,12 +28,12 @@ import torch.nn.functional as F
 from PIL import Image
 
 from common import config, dist
+from common.errors import NOT_FINITE
 from common.files.depth import read_npz
 from common.files.disk import safe_join
-from common.files.results import check_results
 from common.files.storage import read_json
 from common.images import read_image
-from common.runtime.errors import NOT_FINITE
+from common.tools.results import check_results
 
 from ..augment import nearest
 from ..eval import PAIRS, predict_scene, report, score_all

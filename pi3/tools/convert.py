@@ -23,10 +23,10 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
 import torch
 from torch import Tensor
 
-from common import dist
-from common.files.mapped import save_safetensors
+from common import dist, provenance
 from common.files.outputs import replacing
-from common.zoo import card, convert, provenance
+from common.tensors import save_safetensors
+from common.tools import publish
 
 from ..eval import HEAD_LOSSES, table_measures
 from ..model import Pi3, Pi3X
@@ -37,7 +37,7 @@ _TRAINING = ("checkpointing", "num_dec_blk_not_to_checkpoint", "checkpoint_heads
 _NAMED = ("train_conf", "use_global_points", "conditions", "rope_base", "rope_angles")
 _CODE = "https://github.com/yyfz/Pi3"
 _MEASURES = (*table_measures(True), *table_measures(False), *HEAD_LOSSES.values())
-_SYSTEM = card.System(
+_SYSTEM = publish.System(
     "pi3", "Pi3", "camera poses and 3-D points from images", "image-to-3d", _CODE, _MEASURES
 )
 _NOT_FLAT = (
@@ -48,12 +48,12 @@ _NOT_FLAT = (
 
 def main() -> None:
     words = "a .safetensors file, a PyTorch file such as .pt, or FOLDER/ to upload"
-    args = convert.parse(__doc__, file_of, words)
-    weights, about = convert.read(args)
+    args = publish.parse(__doc__, file_of, words)
+    weights, about = publish.read(args)
     weights = {name: value.contiguous() for name, value in weights.items()}
     stored = {key: about[key] for key in ("config", "inference") if key in about}
     lines = _differences(weights, stored.get("config", {}), stored.get("inference", {}))
-    with convert.writing(args, "model.safetensors", "config.json") as path:
+    with publish.writing(args, "model.safetensors", "config.json") as path:
         if path.suffix == ".safetensors":
             metadata = {key: json.dumps(value) for key, value in stored.items()}
             metadata |= provenance.as_metadata(args.provenance)
@@ -74,12 +74,12 @@ def main() -> None:
     print(f"{args.output}: {len(weights)} tensors")
 
     name = "Pi3X" if "metric_token" in weights else "Pi3"
-    loading = card.code(
+    loading = publish.code_block(
         "python",
         f"from pi3.models.{name.lower()} import {name}",
         f'model = {name}.from_pretrained("OWNER/NAME")',
     )
-    convert.finish(args, _SYSTEM._replace(title=name), loading, lines)
+    publish.finish(args, _SYSTEM._replace(title=name), loading, lines)
 
 
 def _official_arguments(weights: dict[str, Tensor], config: dict) -> dict:
@@ -102,7 +102,7 @@ def _differences(weights: dict[str, Tensor], config: dict, inference: dict) -> l
     lines = _other_parts(weights, is_x)
     if changed:
         reason = f"The published network differs in {', '.join(changed)}"
-        return [f"{card.CANNOT_LOAD}, and may fail silently: use pi3/infer.py. {reason}", *lines]
+        return [f"{publish.CANNOT_LOAD}, and may fail silently: use pi3/infer.py. {reason}", *lines]
     base = config.get("rope_base", published["rope_base"])
     if base != published["rope_base"]:
         remedy = "change the base of its RoPE" if is_x else f'build Pi3(pos_type="rope{base:g}")'

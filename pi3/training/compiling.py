@@ -8,10 +8,10 @@ from typing import Any
 import torch
 from torch import nn
 
+from common import scope
+from common.compiling import can_compile, report_failures
 from common.log import Logger
-from common.options.values import Options
-from common.runtime import scope
-from common.training.compiling import can_compile, report_failures
+from common.options import Options
 
 from ..nets import blocks, dinov2
 

@@ -3,16 +3,15 @@
 from collections.abc import Iterator
 from typing import Any
 
+from common.draw import Sheet
 from common.log import Logger
-from common.options.values import Options
-from common.scoring.pictures import Sheet
-from common.sets.extra_keys import Read
-from common.sets.opened import RunData
+from common.options import Options
+from common.run_data import Read, RunData
 from common.validation import Validation
 from common.workspace import Workspace
 
-from ..dataset import Mixture, describe_short_sequences, open_data, opened_sequences
-from ..dataset import replay_reader, root_of, training_data, with_held_out
+from ..dataset import Mixture, describe_short_sequences, open_data, opened_sequences, replay_reader
+from ..dataset import root_of, training_data, with_held_out
 from ..draw import COLUMNS, ERROR_LIMIT, ROW_HEIGHT
 from ..eval import FOLDER_OPTIONS, changing_first, table_measures, validate
 from ..formats import agreement

@@ -6,7 +6,7 @@ import torch
 from torch import nn
 
 from common import dist
-from common.options.values import Options
+from common.options import Options
 
 from .compiling import transformer_blocks
 

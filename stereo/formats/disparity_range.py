@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 
 from common.config import Config
-from common.runtime.words import plural
+from common.errors import plural
 
 from ..readers import read_truth
 

@@ -10,7 +10,8 @@ from pathlib import Path
 
 import numpy as np
 
-from common.files.png import encode_fsd, write_png16
+from common.files.depth import encode_fsd
+from common.files.images import write_png16
 from common.images import write_image
 
 TOLERANCE = 1.0  # largest difference in pixels between a point's left and right disparity

@@ -9,13 +9,12 @@ import numpy as np
 from scipy.spatial import cKDTree  # pyright: ignore[reportAttributeAccessIssue]
 
 from common.draw import colorize, sheet
+from common.files.depth import encode_kitti, masked
 from common.files.disk import blame
-from common.files.images import read_png16
+from common.files.images import read_png16, write_png16
 from common.files.outputs import Item, Outputs, content_of
-from common.files.ply import masked
-from common.files.png import encode_kitti, write_png16
 from common.images import write_image, write_ply
-from common.inference import digest_of
+from common.tools.inference import digest_of
 
 from ..draw import disparity_limits, unproject
 from ..formats.codes import encode_pfm, read_disparity

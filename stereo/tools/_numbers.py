@@ -13,8 +13,7 @@ import numpy as np
 
 from common.files.outputs import Item, OtherSource, Outputs
 from common.images import read_image
-from common.sets.held_out import TRAIN, VAL, first_held_out
-from common.sets.sources import Source, Sources, read_entries
+from common.tools.convert import TRAIN, VAL, Source, Sources, first_held_out, read_entries
 
 from ..formats.layouts import Pair
 from ..formats.names import read_names

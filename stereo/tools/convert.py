@@ -19,10 +19,10 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
 import yaml
 
 from common import config, dist
-from common.files.set_aside import rename_unused
-from common.zoo import card, convert
-from common.zoo.find import find_weights
-from common.zoo.private_paths import without_paths
+from common.files.disk import rename_unused
+from common.tools import publish
+from common.tools.publish import without_paths
+from common.weights import find_weights
 
 from ..eval import MEASURES
 from ..model import FoundationStereo
@@ -46,10 +46,10 @@ _OVER_DISPARITIES = (
     " 2 of the queries, keys, values and output in its disparity transformer's attention, or train"
     " with model.legacy_head_attention=true"
 )
-_SYSTEM = card.System(
+_SYSTEM = publish.System(
     "stereo", "FoundationStereo", "disparity from a stereo pair", "depth-estimation", PAGE, MEASURES
 )
-_LOADING = card.code(
+_LOADING = publish.code_block(
     "bash",
     "hf download OWNER/NAME --local-dir weights",
     "python scripts/run_demo.py --ckpt_dir weights/model_best_bp2.pth",
@@ -77,7 +77,7 @@ def _differences(network: dict, inference: dict) -> list[str]:
     if own:
         # This goes into the model card, so omit user-added values, which may be paths
         values = ", ".join(key if key in added else f"{key}={network[key]}" for key in own)
-        return [f"{card.CANNOT_LOAD}: it does not support {values}"]
+        return [f"{publish.CANNOT_LOAD}: it does not support {values}"]
     lines = [_OVER_HEADS if network["legacy_head_attention"] else _OVER_DISPARITIES]
     iters = inference.get("iters", SETTINGS["iters"])
     if iters != SETTINGS["iters"]:
@@ -88,8 +88,8 @@ def _differences(network: dict, inference: dict) -> list[str]:
 
 
 def main() -> None:
-    args = convert.parse(__doc__, file_of, "a file for the official code, or FOLDER/ to upload")
-    weights, about = convert.read(args)
+    args = publish.parse(__doc__, file_of, "a file for the official code, or FOLDER/ to upload")
+    weights, about = publish.read(args)
     arguments = yaml.safe_load(yaml.safe_dump(arguments_of(weights, about, args.input)))
     if lacks_range(about, arguments):  # the export would store our default as a fact
         remedy = "write its training's max_disp into a cfg.yaml beside it, as in `max_disp: 192`"
@@ -108,8 +108,8 @@ def main() -> None:
     inference = about.get("inference", {})
     stored = {"config": arguments} | ({"inference": inference} if inference else {})
     stored |= {"provenance": args.provenance} if args.provenance else {}
-    with convert.writing(args, "model_best_bp2.pth", "cfg.yaml") as path:
-        convert.save(path, weights, stored, {"model": weights} | stored | progress)
+    with publish.writing(args, "model_best_bp2.pth", "cfg.yaml") as path:
+        publish.save(path, weights, stored, {"model": weights} | stored | progress)
         if cfg != existing:
             if existing and b"#" in beside.read_bytes():
                 print(f"{beside} gets new keys; its comments are kept in {rename_unused(beside)}")
@@ -118,7 +118,7 @@ def main() -> None:
     print(f"{args.output}: {len(weights)} tensors, no optimizer state; cfg.yaml is {place} it")
     if path.suffix == ".safetensors":
         print("note: the official code cannot read .safetensors: export a .pth file for it")
-    convert.finish(args, _SYSTEM, _LOADING, _differences(_network(cfg), inference))
+    publish.finish(args, _SYSTEM, _LOADING, _differences(_network(cfg), inference))
 
 
 if __name__ == "__main__":

@@ -14,9 +14,9 @@ import torch
 from torch import Tensor, nn
 from torch.func import functional_call
 
+from common.compiling import can_compile, report_failures
 from common.config import Config
 from common.log import Logger
-from common.training.compiling import can_compile, report_failures
 
 from ..model import FoundationStereo, refine
 from ..nets.cost_volume import CostLookup, interpolate_planes, plane_index

@@ -7,11 +7,10 @@ import torch
 from torch import nn
 
 from common import data, dist
-from common.draw import sample_sheet
+from common.draw import Sheet, sample_sheet
 from common.log import Logger
-from common.options.values import Options
-from common.scoring.pictures import Sheet
-from common.sets.opened import RunData
+from common.options import Options
+from common.run_data import RunData
 from common.validation import Validation
 from common.workspace import Workspace
 

@@ -223,7 +223,7 @@ def keeps_its_own_start(words: list[str], folder: str) -> None:
 
 
 def compiling() -> None:
-    from common.training.compiling import report_failures
+    from common.compiling import report_failures
 
     @dist.command
     def main():

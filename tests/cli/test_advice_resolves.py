@@ -15,7 +15,7 @@ from test_lbm_convert_again import write_videos
 
 from common import config
 from common.images import write_image
-from common.sets.scenes import WAI
+from common.rgbd.scenes import WAI
 from common.weights import fit_weights
 from lbm.dataset import open_data, training_data
 from lbm.readers import list_sequences

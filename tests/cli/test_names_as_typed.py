@@ -9,8 +9,8 @@ import pytest
 from runs import ROOT, script
 
 from common import config
-from common.options import parse as parsing
-from common.options.names import keep_as_written
+from common import options as parsing
+from common.options import keep_as_written
 
 COMMON = "workspace checkpoint init remote_cache data.replay_from val.keep"
 OPTIONS = {

@@ -24,6 +24,7 @@ from videos import make_video, moving
 
 from common import dist
 from common.files import storage
+from common.tools.commands import pack
 from common.images import read_image, write_image
 
 RELEASED = ROOT / "tests" / "released"
@@ -163,7 +164,7 @@ def home(tmp_path_factory) -> Path:
         shutil.copytree(data / root, layouts / name)
     shutil.copytree(home / "in/clip", layouts / "lbm-own")
     stereo_trees.put(layouts / "lbm-tapvid/tapvid_davis.pkl", b"\x80\x04}\x8c\x01a}s.")
-    storage.pack(data / "moge", layouts / "any-packed")
+    pack(data / "moge", layouts / "any-packed")
     for form, (_, files) in stereo_trees.forms(*stereo_trees.random_pair(0)).items():
         for path, content in files.items():
             stereo_trees.put(layouts / f"public-stereo-{form}" / path, content)

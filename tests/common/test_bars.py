@@ -9,8 +9,9 @@ import pytest
 import runs
 
 from common import dist
-from common.runtime import bars, watch
-from common.runtime.bars import progress_bar
+from common import bars
+from common import watch
+from common.bars import progress_bar
 
 
 def test_a_short_job_leaves_nothing_in_a_log(capsys):

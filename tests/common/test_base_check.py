@@ -2,7 +2,7 @@
 
 import torch
 
-from common.zoo.base_check import fault_of, probes_of
+from common.tools.publish import fault_of, probes_of
 
 
 def test_a_second_adapter_needs_the_first_one_but_not_its_precision():

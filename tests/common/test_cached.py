@@ -11,12 +11,16 @@ import numpy as np
 import pytest
 
 from common import data
-from common.files import cached, packed, storage
+from common.files import storage
+from common.files import packed
+from common.tools import commands
 from common.files.cameras import read_camera
 from common.files.images import read_image
-from common.runtime import scope
-from common.sets import rgbd, scenes, tartanair
-from common.sets.user_set import UserSet
+from common import scope
+from common.rgbd import frames
+from common.rgbd import scenes
+from common.rgbd import tartanair
+from common.user_data import UserSet
 from mvdiff.inference.masks import find_mask
 from pi3.formats import eth3d, nrgbd, re10k, tum
 from stereo.formats import calibration
@@ -48,7 +52,7 @@ def age(folder: Path, time: int = 1_000_000) -> None:
 def counted():
     """A cached reader, and the mock that counts its real reads."""
     read = mock.Mock(side_effect=lambda path, *_: storage.read_text(path))
-    return cached.until_changed(lambda *arguments: read(*arguments)), read
+    return storage.until_changed(lambda *arguments: read(*arguments)), read
 
 
 # ------------------------------------------------------------------------------ until_changed
@@ -69,9 +73,9 @@ def test_a_change_within_one_tick_of_a_coarse_clock_is_seen(counted, tmp_path, s
     text_of, _ = counted
     path = write(tmp_path / "a.txt", "one")
     status = path.stat()
-    with mock.patch.object(cached, "os", wraps=os) as system:
+    with mock.patch.object(storage, "os", wraps=os) as system:
         system.stat = lambda _: status
-        with mock.patch.object(cached, "time") as clock:
+        with mock.patch.object(storage, "time") as clock:
             clock.time = lambda: status.st_mtime
             assert text_of(path) == "one"
             write(path, "two")
@@ -91,7 +95,7 @@ def test_a_deleted_file_is_missed_and_the_error_is_not_kept(counted, tmp_path):
 
 def test_the_latest_results_are_kept_by_their_arguments(tmp_path):
     calls, path = [], write(tmp_path / "a.txt", "")
-    read = cached.until_changed(lambda path, key: calls.append(key) or key, size=2)
+    read = storage.until_changed(lambda path, key: calls.append(key) or key, size=2)
     assert "".join(read(path, key) for key in "abacab") == "abacab"
     assert calls == list("abcb")
 
@@ -114,7 +118,7 @@ class Checks:
 
     def __init__(self, path: Path):
         self.path, self.checks = path, []
-        self.read = cached.until_changed(storage.read_text, files=self.files)
+        self.read = storage.until_changed(storage.read_text, files=self.files)
 
     def files(self, path: Path) -> list[Path]:
         self.checks.append(path)
@@ -143,7 +147,7 @@ def test_a_packed_set_that_is_replaced_is_opened_anew(counted, tmp_path, monkeyp
     text_of, _ = counted
     for text in ("one", "two"):
         write(tmp_path / "set" / "a.txt", text)
-        storage.pack(tmp_path / "set", tmp_path / "packed")
+        commands.pack(tmp_path / "set", tmp_path / "packed")
         assert text_of(storage.open_root(tmp_path / "packed") / "a.txt") == text
         shutil.rmtree(tmp_path / "packed")
 
@@ -152,7 +156,7 @@ def test_a_command_asks_a_packed_set_for_its_version_once(counted, tmp_path, mon
     monkeypatch.setattr(packed, "PACKED", {})
     text_of, _ = counted
     write(tmp_path / "set" / "a.txt", "one")
-    storage.pack(tmp_path / "set", tmp_path / "packed")
+    commands.pack(tmp_path / "set", tmp_path / "packed")
     sample = lambda: text_of(storage.open_root(tmp_path / "packed") / "a.txt")
     with training():
         sample()
@@ -195,7 +199,7 @@ CACHES = {
     ),
     "unit": (
         lambda n: {"scene.json": json.dumps({"metric": n == 2})},
-        lambda folder: 1 + rgbd.is_metric(folder),
+        lambda folder: 1 + frames.is_metric(folder),
     ),
     "wai": (
         lambda n: {"scene_meta.json": json.dumps({"camera_convention": "opencv", "n": n})},
@@ -272,7 +276,7 @@ def test_a_training_looks_at_no_file_twice(name, tmp_path):
     write_version(tmp_path / "set", name, 1)
     with training():
         version_in(tmp_path / "set")
-        with mock.patch.object(cached, "os", wraps=os) as system:
+        with mock.patch.object(storage, "os", wraps=os) as system:
             assert version_in(tmp_path / "set") == 1
     assert system.mock_calls == []
 
@@ -317,7 +321,7 @@ def test_a_training_measures_a_series_once(tmp_path):
     with training():
         assert read_image(paths[0]).max() == 255
         with (
-            mock.patch.object(cached, "os", wraps=os) as system,
+            mock.patch.object(storage, "os", wraps=os) as system,
             mock.patch.object(storage, "list_files") as listing,
             mock.patch.object(cv2, "imdecode", wraps=cv2.imdecode) as decode,
         ):

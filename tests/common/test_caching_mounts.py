@@ -15,7 +15,7 @@ from test_workspace import train  # noqa: F401
 from test_run_sequences import files_in, home  # noqa: F401
 
 from common import checkpoint
-from common.files import locks
+from common.files import disk
 
 
 @pytest.mark.parametrize("stale", [".", "run"])
@@ -59,7 +59,7 @@ def test_the_holder_of_a_lock_reaches_the_server(tmp_path, monkeypatch):
     synced = []
     read = lambda descriptor: Path(f"/proc/self/fd/{descriptor}").read_text()
     monkeypatch.setattr(os, "fsync", lambda descriptor: synced.append(read(descriptor)))
-    with locks.lock(tmp_path):
+    with disk.lock(tmp_path):
         assert synced and synced[-1].endswith(f"pid {os.getpid()}")
 
 
@@ -68,7 +68,7 @@ def test_a_lock_is_taken_on_a_mount_without_fsync(tmp_path, monkeypatch):
         raise OSError(errno.EINVAL, os.strerror(errno.EINVAL))
 
     monkeypatch.setattr(os, "fsync", refuse)
-    with locks.lock(tmp_path):
+    with disk.lock(tmp_path):
         assert (tmp_path / "lock").read_text().endswith(f"pid {os.getpid()}")
 
 

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from common import dist
-from common.runtime import errors
+from common import errors
 
 
 def write_script(tmp_path, script: str) -> None:
@@ -20,7 +20,7 @@ def write_script(tmp_path, script: str) -> None:
         from pathlib import Path
         import torch
         from common import dist
-        from common.runtime import watch
+        from common import watch
         torch.set_num_threads(1)
         out = Path(sys.argv[1])
     """

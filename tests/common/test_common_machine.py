@@ -6,7 +6,8 @@ import sys
 import pytest
 import torch
 
-from common.runtime import gpu, rendezvous
+from common import gpu
+from common import dist
 
 NEWEST = ["sm_75", "sm_80", "sm_86", "sm_90a", "sm_120", "compute_120"]
 
@@ -48,7 +49,7 @@ def test_nccl_is_for_ranks_with_a_gpu_each(gpus, own):
     """By the GPU's unique name, whatever number it has in its process."""
     store = torch.distributed.HashStore()
     store.set("gpu/1", gpus[1] or "none")
-    assert rendezvous.each_has_a_gpu(store, 0, 2, gpus[0]) == own
+    assert dist.each_has_a_gpu(store, 0, 2, gpus[0]) == own
 
 
 def test_the_interface_to_the_main_machine(tmp_path, monkeypatch):
@@ -59,8 +60,8 @@ def test_the_interface_to_the_main_machine(tmp_path, monkeypatch):
         slow0 0000000A 00000000 0001 0 0 100 000000FF 0 0 0
         fast0 0002010A 00000000 0001 0 0 100 00FFFFFF 0 0 0"""
     (tmp_path / "route").write_text(routes)
-    monkeypatch.setattr(rendezvous, "ROUTES", tmp_path / "route")
-    assert rendezvous.interface_to("10.1.2.9") == "fast0"
-    assert rendezvous.interface_to("10.1.3.9") == rendezvous.interface_to("127.0.1.1") == "slow0"
-    monkeypatch.setattr(rendezvous, "ROUTES", tmp_path / "none")
-    assert rendezvous.interface_to("127.0.0.1") is None
+    monkeypatch.setattr(dist, "ROUTES", tmp_path / "route")
+    assert dist.interface_to("10.1.2.9") == "fast0"
+    assert dist.interface_to("10.1.3.9") == dist.interface_to("127.0.1.1") == "slow0"
+    monkeypatch.setattr(dist, "ROUTES", tmp_path / "none")
+    assert dist.interface_to("127.0.0.1") is None

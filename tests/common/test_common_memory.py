@@ -2,7 +2,7 @@
 
 import resource
 
-from common.runtime import memory
+from common import memory
 
 
 def test_free_memory_by_the_machine_the_container_and_ulimit(tmp_path, monkeypatch):

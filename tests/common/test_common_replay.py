@@ -7,7 +7,7 @@ import pytest
 
 from common import config
 from common.log import Logger
-from common.training.replay import reference_set, with_replay
+from common.replay import reference_set, with_replay
 
 
 def test_scenes_are_generated_on_demand(tmp_path, monkeypatch):
@@ -25,7 +25,7 @@ def test_scenes_are_generated_on_demand(tmp_path, monkeypatch):
     folder, is_generated = found()
     assert is_generated and Path(folder, ".val.txt").read_text() == "val/0000\n"
     assert f"generated scenes to score: {folder}" in log.early_lines
-    monkeypatch.setattr("common.training.replay.util.find_spec", lambda name: None)
+    monkeypatch.setattr("common.replay.util.find_spec", lambda name: None)
     assert found() is None
     assert "no scenes to score: cannot generate them because `synth`" in log.early_lines[-1]
 

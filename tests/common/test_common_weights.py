@@ -12,11 +12,11 @@ from repetitions import one_of
 from runs import ROOT
 from torch import nn
 
-from common.files.mapped import load_torch
+from common.tensors import load_torch
 from common.weights import fit_weights, read_weights, write_small
-from common.zoo import hub
-from common.zoo.find import find_weights
-from common.zoo.messages import advise, describe
+from common import hub
+from common.weights import find_weights
+from common.weights import advise, describe
 
 FOLDERS = ("lbm", "stereo", "moge", "pi3", "mvdiff")
 

@@ -9,7 +9,7 @@ import torch._functorch.config
 from torch._dynamo.backends.common import aot_autograd
 from torch.utils.checkpoint import checkpoint
 
-from common.training.compiling import report_failures
+from common.compiling import report_failures
 
 pytestmark = pytest.mark.torch_from("2.14")  # older compilers lack the settings used here
 

@@ -16,9 +16,9 @@ from systems import NAMES
 
 from common import config
 from common.command_line import refuse_idle
-from common.options import parse as parsing
-from common.options.shipped import is_shipped
-from common.options.values import NULLABLE, Schema
+from common import options as parsing
+from common.options import is_shipped
+from common.options import NULLABLE, Schema
 
 REFERENCE = """\
 # where results go

@@ -15,10 +15,13 @@ import numpy as np
 import pytest
 import torch
 
-from common import config, data, dist
+from common import config
+from common import data
+from common import dist
 from common.files import storage
 from common.log import Logger
-from common.runtime import system, watch
+from common import system
+from common import watch
 from lbm.readers import load_pickle
 
 

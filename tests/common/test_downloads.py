@@ -28,11 +28,12 @@ from repetitions import one_of
 from safetensors.torch import save, save_file
 from torch import Tensor, nn
 
-from common.export import OnnxFile
-from common.files.mapped import read_metadata
+from common.tools.onnx import OnnxFile
+from common.tensors import read_metadata
 from common.weights import read_weights
-from common.zoo import hub, pretrained
-from common.zoo.encoders import load_encoder
+from common import hub
+from common import pretrained
+from common.encoders import load_encoder
 from mvdiff.weights import part_file
 
 WEIGHT = torch.tensor([[7.0]])

@@ -6,9 +6,9 @@ import numpy as np
 import pytest
 
 from common import data
-from common.runtime import ranks
-from common.sets import user_code
-from common.sets.user_set import UserSet
+from common import ranks
+from common import user_code
+from common.user_data import UserSet
 
 FILE = """
 import random

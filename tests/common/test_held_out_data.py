@@ -9,7 +9,7 @@ from runs import script
 from systems import SYSTEMS, tiny_data
 
 from common.log import Logger
-from common.sets.opened import Opened, RunData
+from common.run_data import Opened, RunData
 
 
 def describe(home: Path, paths: dict[str, str], *words: str, is_new: bool = True) -> list[str]:

@@ -20,8 +20,9 @@ from tensorboard.util import tensor_util
 from test_run_sequences import home  # noqa: F401
 from test_workspace import train  # noqa: F401
 
-from common import draw, log
-from common.draw import write_points
+from common.tools import inference
+from common import log
+from common.tools.inference import write_points
 from common.files import images as io
 from common.log import Logger, due
 
@@ -296,6 +297,6 @@ def test_a_closed_pipe_or_terminal_loses_no_line(tmp_path, kind):
 
 def test_no_scenes_leave_earlier_points_alone(tmp_path):
     pose = [[1, 0, 0, 0], [0, 1, 0, 0], [0, 0, 1, 0], [0, 0, 0, 1]]
-    draw.write_points(tmp_path, {"scene": ([[0, 0, 1]], [[9, 9, 9]], [pose])})
-    draw.write_points(tmp_path, {})
+    inference.write_points(tmp_path, {"scene": ([[0, 0, 1]], [[9, 9, 9]], [pose])})
+    inference.write_points(tmp_path, {})
     assert len(list(tmp_path.glob("*.points"))) == 1

@@ -16,7 +16,7 @@ from runs import ROOT
 from seeds import seeded
 
 from bench.imagined_gpu import runtime_environment
-from common.runtime import memory
+from common import memory
 
 
 @pytest.mark.parametrize(

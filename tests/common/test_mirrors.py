@@ -3,7 +3,7 @@
 import pytest
 from test_downloads import CONTENT, server  # noqa: F401
 
-from common.zoo import hub
+from common import hub
 
 FILES = ["first.safetensors", "second.safetensors"]
 

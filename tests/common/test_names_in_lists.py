@@ -6,9 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from common.files.results import write_results
+from common.tools.results import write_results
 from common.files.tables import read_names
-from common.sets.survey import kept_rows, write_names
+from common.files.tables import kept_rows
+from common.tools.check import write_names
 from moge import readers
 
 NAMES = ["=SUM(1)", "+1", "-a", "@a", "'=a", "a=1"]

@@ -14,7 +14,7 @@ import pytest
 import runs
 import torch
 
-from common.draw import write_points
+from common.tools.inference import write_points
 from common.files.outputs import InTheWay, Item, Outputs, check_file, replacing
 
 ITEM = Item("a", ["a.txt", "maps/a.txt"])

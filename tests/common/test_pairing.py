@@ -9,7 +9,7 @@ import pytest
 from PIL import Image
 
 from common.files.depth import list_depths
-from common.files.pairing import pair_with
+from common.files.frames import pair_with
 
 
 def clock(pattern, end=None):

@@ -9,8 +9,8 @@ from safetensors.torch import load_file, save_file
 
 from common.config import read
 from common.weights import read_weights, write_small
-from common.zoo import pretrained
-from common.zoo.lora import add_lora, is_factor, merge
+from common import pretrained
+from common.lora import add_lora, is_factor, merge
 from moge.dataset import MoGeDataset
 from moge.weights import build
 

@@ -11,8 +11,8 @@ import runs
 
 from common import config
 from common.log import Logger
-from common.sets.opened import RunData
-from common.training.replay import reference_set
+from common.run_data import RunData
+from common.replay import reference_set
 from synth import moge
 
 OPTIONS = "--scenes 0 --val_scenes 3 --size 16x16"
@@ -21,7 +21,7 @@ FIND = f"""
 import os, sys
 from common import config, dist
 from common.log import Logger
-from common.training.replay import reference_set
+from common.replay import reference_set
 
 def main():
     dist.start()
@@ -107,7 +107,7 @@ def test_a_workspace_keeps_its_scenes_when_synth_changes(version, tmp_path, monk
         lines += [f"to mix in: /moved/moge_{16 * '1'}"]
         text = "".join(f"2026-01-01 12:00:00 generated scenes {line}\n" for line in lines)
         (workspace / "log.txt").write_text(text)
-    monkeypatch.setattr("common.training.replay._digest", lambda options: f"{len(options):016}")
+    monkeypatch.setattr("common.replay._digest", lambda options: f"{len(options):016}")
     assert find(workspace) == find(workspace) == first
     assert "synth/ has changed; this workspace keeps the scenes" in capsys.readouterr().out
     edited = find(tmp_path / "new")

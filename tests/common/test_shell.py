@@ -11,8 +11,8 @@ import pytest
 import torch
 from runs import ROOT
 
-from common.files import pickled
-from common.runtime.shell import command
+from common import tensors
+from common.system import command
 from moge.readers import read_index
 
 
@@ -33,7 +33,7 @@ def test_the_advice_for_an_old_file_can_be_pasted(name, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     torch.save({}, name, _use_new_zipfile_serialization=False)
     Path("torch.py").write_text("load = lambda path, *_, **__: path\nsave = print\n")
-    advice = pickled.old_format_advice(Path(name), RuntimeError("zipfile format"))
+    advice = tensors.old_format_advice(Path(name), RuntimeError("zipfile format"))
     line = command(sys.executable) + advice.partition(": python")[2]
     output = subprocess.check_output(line, shell=True, text=True)
     assert output.removeprefix("./") == f"{name} converted.pt\n"

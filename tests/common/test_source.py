@@ -16,9 +16,8 @@ from runs import ROOT
 
 import common
 from common import source
-from common.sets import user_code
-from common.sets.user_set import UserSet
-from common.training import launch_log
+from common import user_code
+from common.user_data import UserSet
 
 DATA = """
 import labels
@@ -83,7 +82,7 @@ def test_each_launch_begins_with_its_versions_and_command(train, monkeypatch):
 
 def test_the_commit_is_named_and_whether_it_was_modified(tmp_path, monkeypatch):
     monkeypatch.setenv("GIT_CEILING_DIRECTORIES", str(tmp_path.parent))
-    commit_of = launch_log._commit
+    commit_of = source._commit
     name = ["-c", "user.name=a", "-c", "user.email=a@example.com"]
     git = lambda *words: subprocess.check_output(["git", *name, *words], cwd=tmp_path, text=True)
     assert commit_of(tmp_path) == "no git commit"

@@ -23,9 +23,11 @@ from stores import BUCKET, Store
 from systems import NAMES, SYSTEMS, tiny_data
 
 from common import data
-from common.files import index, storage
+from common.files import index
+from common.files import storage
+from common.tools import commands
 from common.files import packed as shards
-from common.files.lines import Lines
+from common.files.packed import Lines
 
 
 @pytest.fixture(scope="module")
@@ -45,7 +47,7 @@ def address(store, monkeypatch, tmp_path):
     monkeypatch.setattr(shards, "WAITS", (0.01, 0.01, 0.01))
     monkeypatch.setattr(shards, "PACKED", {})
     monkeypatch.setattr(shards, "CACHE", {"folder": None, "bytes": 0.0})
-    storage.pack(make_set(tmp_path / "set"), tmp_path / "packed")
+    commands.pack(make_set(tmp_path / "set"), tmp_path / "packed")
     return store.upload(tmp_path / "packed", tmp_path.name)
 
 
@@ -98,13 +100,13 @@ def test_leftovers_of_other_systems_are_no_files(tmp_path):
 
 def test_shards_end_at_their_size_and_are_complete(tmp_path, monkeypatch):
     monkeypatch.setattr(storage, "SHARD_BYTES", 2000)
-    storage.pack(make_set(tmp_path / "set"), tmp_path / "packed")
+    commands.pack(make_set(tmp_path / "set"), tmp_path / "packed")
     assert len(list((tmp_path / "packed").glob("*.tar"))) > 2
     assert everything(storage.open_root(tmp_path / "packed")) == everything(tmp_path / "set")
     with pytest.raises(ValueError, match="already contains a packed data set"):
-        storage.pack(tmp_path / "set", tmp_path / "packed")
+        commands.pack(tmp_path / "set", tmp_path / "packed")
     with pytest.raises(FileNotFoundError, match="nowhere"):
-        storage.pack(tmp_path / "nowhere", tmp_path / "other")
+        commands.pack(tmp_path / "nowhere", tmp_path / "other")
 
 
 def test_a_store_that_fails_for_a_while_is_asked_again(address, store):
@@ -166,7 +168,7 @@ def test_a_folder_in_a_store_that_denies_what_is_not_there(address, monkeypatch,
 
 def test_a_server_without_byte_ranges_is_named_at_once(tmp_path):
     """When the data set is opened, not after whole shards have come."""
-    storage.pack(make_set(tmp_path / "set"), tmp_path / "packed")
+    commands.pack(make_set(tmp_path / "set"), tmp_path / "packed")
     handler = partial(http.server.SimpleHTTPRequestHandler, directory=tmp_path)
     with http.server.ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
@@ -286,7 +288,7 @@ def test_samples_from_a_store_equal_those_from_a_folder(
 ):
     """Bit for bit, for every trainer, though the store fails now and then."""
     folder = tiny_data(tmp_path_factory, name)
-    storage.pack(folder, tmp_path / "packed")
+    commands.pack(folder, tmp_path / "packed")
     address = store.upload(tmp_path / "packed", f"samples-{name}")
     for key, value in {**store.env, "XDG_CACHE_HOME": str(tmp_path / "home")}.items():
         monkeypatch.setenv(key, value)

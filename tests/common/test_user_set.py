@@ -15,12 +15,12 @@ from PIL import Image
 from repetitions import one_of
 
 from common import data
-from common.options import settings
-from common.runtime.errors import message_for
-from common.sets.extra_keys import with_all_keys
-from common.sets.item import Item, Mistake
-from common.sets.user_code import source_files
-from common.sets.user_set import UserSet, is_class
+from common import settings
+from common.errors import message_for
+from common.run_data import with_all_keys
+from common.items import Item, Mistake
+from common.user_code import source_files
+from common.user_data import UserSet, is_class
 
 HEAD = "import os, random\nimport numpy as np\nimport torch\n"
 RGB = np.random.default_rng(0).integers(0, 256, (6, 8, 3), np.uint8)

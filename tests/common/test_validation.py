@@ -26,13 +26,14 @@ from common import checkpoint
 from common.files.images import read_image
 from common.log import Logger
 from common.optim import ema_decay
-from common.scoring.pictures import Sheet, chosen
-from common.scoring.report import run_table
-from common.scoring.results import Measure, Result
-from common.sets.opened import RunData
+from common.draw import Sheet, chosen
+from common.scores import run_table
+from common.scores import Measure, Result
+from common.run_data import RunData
 from common.validation import Validation
 from common.workspace import Workspace
-from common.zoo import lora, provenance
+from common import lora
+from common import provenance
 
 ERROR = Measure("error", "error", "px")
 AJ = Measure("aj", "AJ", higher_is_better=True)

@@ -4,8 +4,10 @@ import math
 
 import pytest
 
-from common.sets import survey, verdict
-from common.sets.verdict import Finding
+from common.tools import check
+from common.files import tables
+from common import verdict
+from common.verdict import Finding
 
 WRONG = Finding("", 0.1, "depth is 5 times too large", "depth_scale=5000", proven=True)
 RIGHT = Finding("", 0.9)
@@ -89,12 +91,12 @@ def test_an_exception_is_a_warning():
 
 @pytest.mark.parametrize("workers", [1, 2])
 def test_all_scenes_are_examined_and_the_bad_ones_listed(tmp_path, workers):
-    scope = survey.Scope(True, workers, tmp_path / "bad.txt")
+    scope = check.Scope(True, workers, tmp_path / "bad.txt")
     examine = scenes(lambda item: WRONG if item in (3, 57) else RIGHT)
-    findings = survey.examine(100, examine, scope, together=7)
+    findings = check.examine(100, examine, scope, together=7)
     names = [f"s{item}" for item in range(100)]
-    lines = survey.report(findings, {9: "s9: unreadable"}, scope, names.__getitem__)
+    lines = check.report(findings, {9: "s9: unreadable"}, scope, names.__getitem__)
     assert [line.split(":")[0] for line in lines] == ["s3", "s9", "s57"]
-    assert set(range(100)) - set(survey.kept_rows(names, scope.exclude)) == {3, 9, 57}
+    assert set(range(100)) - set(tables.kept_rows(names, scope.exclude)) == {3, 9, 57}
     with pytest.raises(ValueError, match=r"bad.txt excludes all 2 scenes"):
-        survey.kept_rows(["s3", "s9"], scope.exclude)
+        tables.kept_rows(["s3", "s9"], scope.exclude)

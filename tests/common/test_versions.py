@@ -21,8 +21,9 @@ from videos import make_video
 from common import weights
 from common.files.video import VideoReader
 from common.images import read_image
-from common.runtime import gpu, versions
-from common.training.compiling import can_compile
+from common import gpu
+from common import system
+from common.compiling import can_compile
 from stereo.formats.hdf5 import decode_hdf5
 
 
@@ -87,9 +88,9 @@ def test_a_video_opens_without_a_warning(tmp_path):
         assert VideoReader(path).count() == 3
 
 
-@pytest.mark.parametrize("module", versions.FLOOR)
+@pytest.mark.parametrize("module", system.FLOOR)
 def test_a_library_below_the_floor_is_named(module, monkeypatch):
-    name, needed = versions.FLOOR[module]
+    name, needed = system.FLOOR[module]
     assert f">={needed}\n" in (ROOT / "requirements.txt").read_text()
     script("moge/infer.py", "--help")
     monkeypatch.setattr(sys.modules[module], "__version__", TorchVersion("1.9.0"))
@@ -150,11 +151,11 @@ def test_an_installed_build_for_cuda_12_is_not_replaced():
         assert name not in pinned and f"--no-emit-package {name}" in recipe
 
 
-@pytest.mark.parametrize("module", versions.FLOOR)
+@pytest.mark.parametrize("module", system.FLOOR)
 def test_only_an_old_opencv_is_uninstalled_first(module, monkeypatch):
     """Its four packages write the same files, so pip takes the overwritten one for installed."""
     monkeypatch.setattr(sys.modules[module], "__version__", TorchVersion("1.9.0"))
-    *before, install = versions.too_old().rpartition(": ")[2].split(" && ")
+    *before, install = system.too_old().rpartition(": ")[2].split(" && ")
     assert install == "pip install -r requirements.txt"
     kinds = [f"opencv{a}-python{b}" for a in ("", "-contrib") for b in ("", "-headless")]
     expected = [{"pip", "uninstall", "-y", *kinds}] if module == "cv2" else []

@@ -9,7 +9,7 @@ from torch import nn
 
 from common.optim import make_ema, update_ema
 from common.weights import read_tensors
-from common.zoo.ancestry import ancestor_of
+from common.weights import ancestor_of
 
 
 def network(tensors: int) -> tuple[nn.Module, nn.Module]:

@@ -8,8 +8,8 @@ from scipy.spatial.transform import Rotation
 from test_pi3_own import HEIGHT, WIDTH, walk
 
 from common.images import read_image
-from common.sets import consistency as fit
-from common.sets.consistency import View
+from common.rgbd import consistency as fit
+from common.rgbd.consistency import View
 from moge.formats import agreement as moge
 from pi3.formats import agreement as pi3
 from pi3.readers import RGBDFolder

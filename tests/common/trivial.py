@@ -21,18 +21,20 @@ import numpy as np
 import torch
 import torch.utils.tensorboard
 
-from common import data, dist, optim, source
+from common import data
+from common import dist
+from common import optim
+from common import source
 from common import log as logging
 from common.command_line import refuse_idle
 from common.files.disk import write_whole
 from common.log import Logger, due
-from common.options import parse as parsing
-from common.options.values import Options, Schema
-from common.scoring.pictures import Sheet
-from common.scoring.results import Measure, Result
-from common.sets.opened import RunData
+from common import options as parsing
+from common.options import Options, Schema
+from common.draw import Sheet
+from common.scores import Measure, Result
+from common.run_data import RunData
 from common.stop import Stop
-from common.training import launch_log
 from common.validation import Validation
 from common.weights import fit_weights, read_weights
 from common.workspace import Workspace
@@ -287,7 +289,7 @@ def without_board_and_git(real: tuple[str, ...] = ()):
     real: "board" keeps TensorBoard, and "source" the whole record of the code.
     """
     with ExitStack() as stack:
-        stack.enter_context(mock.patch.object(launch_log, "_commit", lambda _: "no git commit"))
+        stack.enter_context(mock.patch.object(source, "_commit", lambda _: "no git commit"))
         if "board" not in real:
             stack.enter_context(mock.patch.object(torch.utils.tensorboard, "SummaryWriter", Board))
             stack.enter_context(mock.patch.object(logging, "_write_hparams", Board.ignore))

@@ -11,7 +11,7 @@ import torch
 from runs import run, script
 
 from common.files.cameras import read_camera
-from common.zoo import provenance
+from common import provenance
 from lbm.weights import file_of
 from moge.readers import read_instance, write_instance
 from pi3.inference import colmap

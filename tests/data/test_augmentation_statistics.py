@@ -27,7 +27,7 @@ import mvdiff.train
 import pi3.train
 import stereo.train
 from common import data
-from common.sets import rgbd
+from common.rgbd.frames import Frame, Reader
 from lbm import augment as lbm_augment
 from lbm import dataset as lbm_dataset
 from moge import augment as moge_augment
@@ -900,8 +900,8 @@ def pi3_samples(watch, file="default.yaml", only: str | None = None):
     intrinsics = np.float32([[20, 0, 14], [0, 20, 14], [0, 0, 1]])
     depth = np.ones((28, 28), np.float32)
     image = np.zeros((28, 28, 3), np.uint8)
-    frame = rgbd.Frame(image, depth, intrinsics, np.eye(4), foreground=np.tri(28, dtype=bool))
-    watch.replace(rgbd.Reader, "__init__", open_blank)
+    frame = Frame(image, depth, intrinsics, np.eye(4), foreground=np.tri(28, dtype=bool))
+    watch.replace(Reader, "__init__", open_blank)
     watch.replace(sampling.Reader, "numbers", lambda reader, item: range(FRAMES))
     watch.replace(sampling.Reader, "read", lambda reader, item, number: frame)
     watch.replace(sampling.Reader, "in_metres", lambda reader, item: True)

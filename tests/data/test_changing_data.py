@@ -34,8 +34,8 @@ from systems import NAMES
 from common.files import disk
 from common.files.outputs import OtherSource, Outputs
 from common.files.unfinished import is_unfinished
-from common.sets import verdict
-from common.sets.sources import Sources
+from common import verdict
+from common.tools.convert import Sources
 from lbm.dataset import clips_of
 from lbm.readers import elements, find_files, load_pickle
 from moge.readers import read_instance

@@ -21,7 +21,7 @@ from test_classes import HEAD
 from test_pi3_data import small_scenes, write_co3d, write_scannet
 from test_pi3_own import walk, write_sequence
 
-from common.files import storage
+from common.tools import commands
 from lbm.formats import agreement as lbm_agreement
 from lbm.readers import load_pickle
 from stereo import readers as stereo_readers
@@ -74,7 +74,7 @@ def classes(tmp_path) -> str:
 def stored(folder, tmp_path) -> list[str]:
     """A data set as a folder, packed, and packed at an address."""
     packed = tmp_path / f"packed_{folder.name}"
-    storage.pack(folder, packed)
+    commands.pack(folder, packed)
     address = f"memory://{tmp_path.name}_{folder.name}"
     for file in packed.iterdir():
         fsspec.filesystem("memory").pipe(f"{address}/{file.name}", file.read_bytes())

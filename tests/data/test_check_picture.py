@@ -6,8 +6,8 @@ import pytest
 from runs import script
 
 from common.draw import colorize
-from common.files import check_picture
-from common.scoring.pictures import Sheet
+from common.draw import captioned, named
+from common.draw import Sheet
 from pi3 import draw
 from stereo.formats.names import shown_name
 from stereo.readers import list_pairs
@@ -45,9 +45,9 @@ def test_converted_pairs_are_shown_by_their_source_names(tmp_path, written):
 
 
 def test_any_name_and_caption_fits(written):
-    row = check_picture.captioned([("a long caption", np.zeros((8, 2, 3), np.uint8))], 16)
+    row = captioned([("a long caption", np.zeros((8, 2, 3), np.uint8))], 16)
     assert row.shape[1] > 80 and (row[:, -3:] == 255).all()
-    sample = check_picture.named(50 * "folder/" + "caf\udce9", row)  # a name in Latin-1
+    sample = named(50 * "folder/" + "caf\udce9", row)  # a name in Latin-1
     assert sample.shape[1] < 420
     assert written[-1].startswith("...") and written[-1].endswith("/caf?")
 

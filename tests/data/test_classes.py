@@ -13,10 +13,10 @@ from systems import SYSTEMS, tiny_data
 
 from common import data
 from common.log import Logger
-from common.sets import consistency
-from common.sets.opened import Opened, RunData
-from common.sets.user_set import UserSet
-from common.sets.visits import visit
+from common.rgbd import consistency
+from common.run_data import Opened, RunData
+from common.user_data import UserSet
+from common.items import visit
 from lbm.command_line import parse
 from lbm.dataset import KubricDataset
 from lbm.formats.clips import ClassClips

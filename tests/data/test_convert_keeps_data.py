@@ -22,15 +22,16 @@ from repetitions import one_of
 from test_known_sources import ALL, OPTIONS, SPLITTING, relabel
 from test_pi3_data import write_scannet
 
-from common.files import fingerprints, locks, outputs
-from common.files.locks import locked
+from common.files import disk
+from common.files import outputs
+from common.files.disk import locked
 from common.images import write_image
-from common.options import names
-from common.runtime import system as platform
-from common.sets.opened import Opened
-from common.sets.overlap import HeldOut
-from common.sets.rgbd import Frame, Reader
-from common.sets.sample_files import SampleFiles
+from common import options
+from common import system as platform
+from common.run_data import Opened
+from common.overlap import HeldOut
+from common.rgbd.frames import Frame, Reader
+from common.overlap import SampleFiles
 from moge.tools import _lists
 from moge.tools import data as moge_tool
 from moge.tools.scenes import convert_scenes
@@ -66,8 +67,8 @@ def held_by_another_process(folder: Path):
 def checksummed(monkeypatch) -> list[Path]:
     """The source files that are read for a fingerprint."""
     paths = []
-    checksum = fingerprints.checksum
-    monkeypatch.setattr(fingerprints, "checksum", lambda it: paths.append(Path(it)) or checksum(it))
+    checksum = disk.checksum
+    monkeypatch.setattr(disk, "checksum", lambda it: paths.append(Path(it)) or checksum(it))
     return paths
 
 
@@ -121,10 +122,10 @@ def test_a_lock_file_that_cannot_be_read_still_refuses(tmp_path, monkeypatch):
     denied = PermissionError(errno.EACCES, "Permission denied")
     opening = mock.mock_open()
     opening.return_value.read.side_effect = denied
-    monkeypatch.setattr(locks, "open", opening, raising=False)
+    monkeypatch.setattr(disk, "open", opening, raising=False)
     monkeypatch.setattr(platform, "lock_file", mock.Mock(side_effect=denied))
     with pytest.raises(ValueError, match="another workspace"):
-        locks.lock(tmp_path)
+        disk.lock(tmp_path)
     with pytest.raises(ValueError, match="another command"), locked(tmp_path):
         pass
 
@@ -330,7 +331,7 @@ def test_uncompressed_images_with_equal_middle_rows_differ(ending, tmp_path):
     for number in range(2):
         image[0] = number
         Image.fromarray(image).save(tmp_path / f"{number}.{ending}")
-    assert len({fingerprints.image_id(path) for path in tmp_path.iterdir()}) == 2
+    assert len({disk.image_id(path) for path in tmp_path.iterdir()}) == 2
 
 
 def test_a_run_of_0_13_still_knows_its_uncompressed_images(tmp_path):
@@ -470,5 +471,5 @@ def test_overwrite_continues_only_the_sources_that_were_interrupted(project, mon
 
 
 def test_an_empty_list_turns_a_file_option_off():
-    assert names.value_of("data.exclude", "[]") is names.value_of("data.cache", "0") is False
-    assert names.value_of("checkpoint", "0") == "0"
+    assert options.value_of("data.exclude", "[]") is options.value_of("data.cache", "0") is False
+    assert options.value_of("checkpoint", "0") == "0"

@@ -16,9 +16,9 @@ from repetitions import one_of
 from runs import call
 
 from common.files import disk
-from common.files.png import write_depth
-from common.sets import verdict
-from common.sets.proof import Proof
+from common.files.depth import write_depth
+from common import verdict
+from common.tools.convert import Proof
 from lbm.readers import list_sequences, load_tracks
 from lbm.tools import data as lbm_tool
 from moge import readers as moge_readers

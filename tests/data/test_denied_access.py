@@ -23,8 +23,7 @@ from test_links import write_scenes, write_split
 
 from common import source
 from common.files import index
-from common.training import launch_log
-from common.zoo import hub
+from common import hub
 
 for name in ALL:  # once, instead of in each child
     import_module(f"{name}.tools.data")
@@ -230,7 +229,7 @@ def test_another_users_checkout_is_not_said_to_have_no_commit(root, monkeypatch)
     advice = b"fatal: detected dubious ownership\n\tgit config --global --add safe.directory code"
     error = subprocess.CalledProcessError(128, "git", stderr=advice)
     monkeypatch.setattr(subprocess, "check_output", mock.Mock(side_effect=error))
-    assert "safe.directory" in launch_log._commit(root)
+    assert "safe.directory" in source._commit(root)
 
 
 # ------------------------------------------------------------------------------ model caches

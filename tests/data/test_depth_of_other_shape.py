@@ -12,9 +12,9 @@ from PIL import Image
 from common.files import storage
 from common.files.cameras import pinhole, scale_camera
 from common.files.images import read_image
-from common.sets.rgbd import Frame
-from common.sets.scannet import ScanNet
-from common.sets.scenes import WAI
+from common.rgbd.frames import Frame
+from common.rgbd.scannet import ScanNet
+from common.rgbd.scenes import WAI
 from pi3.formats.dtu import DTU
 
 SIZE = (320, 180)  # sizes are (width, height)

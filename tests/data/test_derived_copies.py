@@ -10,8 +10,12 @@ from PIL import Image
 from repetitions import one_of
 from runs import ROOT, run, script
 
-from common.files import copies, fingerprints, packed, storage
-from common.files.fingerprints import image_id
+from common.files import copies
+from common.files import disk
+from common.files import packed
+from common.tools import commands
+from common.files import storage
+from common.files.disk import image_id
 from common.images import write_image
 from lbm.formats.prepared import first_images as first_frames
 from lbm.readers import list_sequences, load_frames, load_tracks
@@ -169,8 +173,8 @@ def prepared(home):
 
 def test_files_are_read_only_once_and_only_if_their_time_differs(home, prepared, monkeypatch):
     read = []
-    checksum = fingerprints.checksum
-    monkeypatch.setattr(fingerprints, "checksum", lambda path: read.append(path) or checksum(path))
+    checksum = disk.checksum
+    monkeypatch.setattr(disk, "checksum", lambda path: read.append(path) or checksum(path))
     assert said(list_sequences, prepared) == "" and read == []
     other = shutil.copytree(home, home.with_name("other"), copy_function=shutil.copyfile)
     for _ in range(2):
@@ -252,7 +256,7 @@ def test_a_pack_follows_its_source_and_the_source_of_that(home, prepared):
 
 def test_a_moved_pack_is_not_compared_with_its_new_neighbours(home):
     root = write_clips(home / "clips", "a")
-    storage.pack(root, root / "pack")
+    commands.pack(root, root / "pack")
     node = write_clips(home / "node", "z")
     assert said(list_sequences, (root / "pack").rename(node / "pack")) == ""
 
@@ -261,12 +265,12 @@ def test_a_moved_pack_is_not_compared_with_its_new_neighbours(home):
 def test_jobs_that_copy_a_pack_with_its_source_do_not_read_the_source(home, version, monkeypatch):
     root = write_clips(home / "store/clips", "ab")
     with monkeypatch.context() as patch:
-        for module in (copies, fingerprints) if version == "0.14" else ():  # it recorded inodes
+        for module in (copies, disk) if version == "0.14" else ():  # it recorded inodes
             patch.setattr(module, "stamp", lambda path, *_, real=module.stamp, **__: real(path))
-        storage.pack(root, home / "store/pack")
+        commands.pack(root, home / "store/pack")
     read = []
-    checksum = fingerprints.checksum
-    monkeypatch.setattr(fingerprints, "checksum", lambda path: read.append(path) or checksum(path))
+    checksum = disk.checksum
+    monkeypatch.setattr(disk, "checksum", lambda path: read.append(path) or checksum(path))
     assert said(list_sequences, home / "store/pack") == "" and read == []
     for _ in range(3):
         shutil.rmtree(home / "node", ignore_errors=True)
@@ -281,14 +285,14 @@ def test_jobs_that_copy_a_pack_with_its_source_do_not_read_the_source(home, vers
 def test_a_pack_of_equal_size_is_another_version(home, change, monkeypatch):
     monkeypatch.setattr(copies, "MAX_FILES", 0)
     root = write_clips(home / "clips", "a")
-    storage.pack(root, home / "pack")
+    commands.pack(root, home / "pack")
     before = packed.Packed(home / "pack").version
     if change == "name":
         (root / "a").rename(root / "b")
     else:
         write_tracks(root / "a", 7)
     shutil.rmtree(home / "pack")
-    storage.pack(root, home / "pack")
+    commands.pack(root, home / "pack")
     assert packed.Packed(home / "pack").version != before
 
 

@@ -11,7 +11,9 @@ import pi3_downloads
 import pytest
 import runs
 
-from common.files import cameras, images, storage
+from common.files import cameras
+from common.files import images
+from common.files import storage
 from common.images import read_image
 from moge import eval as moge_eval
 from mvdiff.inference import masks

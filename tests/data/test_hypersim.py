@@ -19,8 +19,10 @@ from hypersim_scenes import distance_file, image_file, lens, write_array, write_
 from repetitions import one_of
 from scipy.spatial.transform import Rotation
 
+from common.tools import commands
 from common.files import storage
-from common.sets import folders, hypersim
+from common.rgbd import frames
+from common.rgbd import hypersim
 from moge.readers import read_instance
 from pi3.dataset import Mixture
 from pi3.formats import agreement
@@ -178,7 +180,7 @@ def test_a_frame_has_the_pose_of_its_number(root):
 def test_a_packed_copy_reads_the_same(root, tmp_path):
     write_scene(root, A, LENSES["skewed"])
     write_scene(root, B, split="val")
-    storage.pack(root, tmp_path / "packed")
+    commands.pack(root, tmp_path / "packed")
     expected = find_reader(root).read(0, 1)
     shutil.rmtree(root)
     reader = find_reader(tmp_path / "packed")
@@ -190,7 +192,7 @@ def test_a_packed_copy_reads_the_same(root, tmp_path):
 @expensive
 def test_moge_converts_a_packed_copy(root, tmp_path):
     write_scene(tmp_path / "download")
-    storage.pack(tmp_path / "download", root)
+    commands.pack(tmp_path / "download", root)
     convert(root)
     image = (tmp_path / "out" / converted(root)[0] / "image.jpg").read_bytes()
     assert image == (tmp_path / "download" / A / image_file(0)).read_bytes()
@@ -267,7 +269,7 @@ def test_a_folder_of_another_user_does_not_stop_the_detection(root, monkeypatch)
     def list_pairs(folder):
         if folder.name == "private":
             raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), str(folder))
-        return folders.list_pairs(folder)
+        return frames.list_pairs(folder)
 
     write_scene(root)
     (root / "private").mkdir()

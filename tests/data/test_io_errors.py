@@ -21,7 +21,7 @@ from test_known_sources import ALL, OPTIONS, project, write_source  # noqa: F401
 from test_links import link, write_scenes
 from test_public_trees import scannet, tartanair
 
-from common.files import storage
+from common.tools import commands
 from lbm.readers import list_sequences, list_videos
 from mvdiff.readers import list_objects
 from pi3.readers import find_reader, open_reader
@@ -404,7 +404,7 @@ def test_packing(home):
     root = write_linked("stereo", home)
     age(home)
     out = home / "out"
-    command = partial(storage.pack, root, out)
+    command = partial(commands.pack, root, out)
 
     def unless_packed() -> None:
         """A finished pack is never written again."""

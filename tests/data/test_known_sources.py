@@ -19,7 +19,7 @@ from common.files import storage
 from common.files.disk import tell_once
 from common.files.unfinished import Journal
 from common.images import write_image
-from common.sets import verdict
+from common import verdict
 from lbm.tools import _clips
 from moge.readers import read_index
 from moge.tools import _lists

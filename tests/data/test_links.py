@@ -14,9 +14,10 @@ from PIL import Image
 from stereo_trees import put
 from test_known_sources import ALL, project, write_source  # noqa: F401
 
+from common.tools import commands
 from common.files import storage
 from common.files.disk import tell_once
-from common.files.png import write_depth
+from common.files.depth import write_depth
 from common.images import write_image
 from lbm.readers import list_sequences
 from moge.readers import read_index
@@ -210,7 +211,7 @@ def test_every_path_can_be_read_from_a_pack_and_from_a_pack_of_that(tmp_path):
     paths = ["a/in/f", "only/links/b/same/f", "c/f", "d/f", "e/in/f", "top/real/in/f", "file"]
     contents = [(tmp_path / "set" / path).read_bytes() for path in paths]
     for source, out in (("set", "first"), ("first", "second")):
-        storage.pack(tmp_path / source, tmp_path / out)
+        commands.pack(tmp_path / source, tmp_path / out)
         shutil.rmtree(tmp_path / source)
         root = storage.open_root(tmp_path / out)
         assert [storage.read_bytes(root / path) for path in paths] == contents

@@ -1,4 +1,4 @@
-"""Held-out samples are compared with the training data by content: common/sets/overlap.py."""
+"""Held-out samples are compared with the training data by content: common/overlap.py."""
 
 import json
 import shutil
@@ -11,11 +11,12 @@ from repetitions import one_of
 from runs import script
 from systems import NAMES, SYSTEMS, tiny_data
 
+from common.tools import commands
 from common.files import storage
-from common.files.fingerprints import image_id
-from common.sets import overlap, sample_files
-from common.sets.opened import Opened
-from common.sets.sample_files import SampleFiles
+from common.files.disk import image_id
+from common import overlap
+from common.run_data import Opened
+from common.overlap import SampleFiles
 
 # The training set within the tiny data; options that validate on it in {copy}; those of eval.py
 SETS = {
@@ -136,7 +137,7 @@ def test_only_images_of_equal_size_are_read(tmp_path, monkeypatch):
     trained = files_in(tmp_path / "train", [b"a" * size for size in range(1, 101)])
     held_out = files_in(tmp_path / "val", [b"b" * 5, b"a" * 7, b"a" * 200])
     read = []
-    monkeypatch.setattr(sample_files, "image_id", lambda *it: read.append(it[0]) or image_id(*it))
+    monkeypatch.setattr(overlap, "image_id", lambda *it: read.append(it[0]) or image_id(*it))
     (line,) = check(held_out, trained)
     assert line.startswith("WARNING: 1 of 3 validation samples are trained on")
     assert f"such as {tmp_path}/val/1 (same image as {tmp_path}/train/6)" in line
@@ -146,7 +147,7 @@ def test_only_images_of_equal_size_are_read(tmp_path, monkeypatch):
 def test_packed_images_equal_their_originals(tmp_path):
     contents = [np.random.default_rng(size).bytes(size) for size in (10, 50_001)]
     held_out = files_in(tmp_path / "val", contents)
-    storage.pack(tmp_path / "val", tmp_path / "packed")
+    commands.pack(tmp_path / "val", tmp_path / "packed")
     (line,) = check(held_out, opened(storage.open_root(tmp_path / "packed"), 2))
     assert line.startswith("WARNING: 2 of 2 validation samples are trained on")
 

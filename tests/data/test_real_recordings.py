@@ -13,9 +13,9 @@ from test_encoder_options import like_base
 from common.files import cameras
 from common.files.cameras import pinhole
 from common.files.depth import in_metres, read_exr, read_stored
-from common.files.pairing import pair_with
+from common.files.frames import pair_with
 from common.images import write_image
-from common.sets.rgbd import Frame
+from common.rgbd.frames import Frame
 from moge import train as moge_train
 from moge.tools.folders import find_frames
 from moge.training.loss_table import losses_for

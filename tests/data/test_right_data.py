@@ -17,7 +17,7 @@ import synth.mvdiff
 import synth.pi3
 import synth.stereo
 from common import config
-from common.sets import consistency
+from common.rgbd import consistency
 from lbm import eval as lbm_eval
 from lbm.dataset import KubricDataset
 from lbm.formats import agreement as lbm_agreement

@@ -1,4 +1,4 @@
-"""The record of a run's data sets, common/sets/opened.py, in all five trainers."""
+"""The record of a run's data sets, common/run_data.py, in all five trainers."""
 
 import pkgutil
 import shutil
@@ -9,7 +9,7 @@ from repetitions import one_of
 from runs import ROOT, script
 from systems import NAMES, SYSTEMS, tiny_data
 
-from common.sets.opened import RunData
+from common.run_data import RunData
 
 pytestmark = pytest.mark.expensive
 

@@ -16,7 +16,7 @@ from runs import call
 
 from common.files import disk
 from common.files.cameras import read_camera
-from common.sets.folders import undistort
+from common.rgbd.frames import undistort
 from moge.readers import read_instance, write_instance
 from moge.tools import data as moge_tool
 from pi3.formats import agreement as pi3_agreement

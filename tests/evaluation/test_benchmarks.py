@@ -21,7 +21,7 @@ from stereo_trees import put
 
 from common import config
 from common.images import write_image
-from common.scoring.benchmarks import Benchmark, read_protocols
+from common.tools.results import Benchmark, read_protocols
 from lbm import eval as lbm
 from lbm.readers import load_pickle
 from moge import eval as moge

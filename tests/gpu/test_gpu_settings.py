@@ -10,8 +10,8 @@ from systems import SYSTEMS, tiny_data
 from runs import run, script
 
 from common import dist
-from common.export import OnnxFile
-from common.runtime import gpu
+from common.tools.onnx import OnnxFile
+from common import gpu
 
 CPU, CUDA = "CPUExecutionProvider", "CUDAExecutionProvider"
 

@@ -28,9 +28,10 @@ from runs import ROOT, call, section
 from torch import nn
 from videos import make_video
 
-from common import config, export as exporting
+from common import config
+from common.tools import onnx as exporting
 from common.images import read_image, read_video, write_image
-from common.zoo.pretrained import ENCODER
+from common.pretrained import ENCODER
 
 EXAMPLES_IMPORT = {"json", "math", "av", "cv2", "numpy", "onnxruntime"}
 MOGE_ENCODER = {"embed_dim": 16, "depth": 1, "num_heads": 2, "img_size": 56}
@@ -124,7 +125,7 @@ class Session:
 
 
 def keep(path, graph, inputs, free, checks, limits, about) -> None:
-    """What common.export.export does, without the conversion to ONNX."""
+    """What common.tools.onnx.export does, without the conversion to ONNX."""
     dynamic = [dict.fromkeys(free.get(name, {}), torch.export.Dim.DYNAMIC) for name in inputs]
     program = torch.export.export(
         graph, tuple(inputs.values()), dynamic_shapes=tuple(dynamic), strict=False

@@ -15,9 +15,9 @@ from safetensors.torch import save_file
 from torch import nn
 
 from common.weights import read_tensors, read_weights
-from common.zoo import lora
-from common.zoo.convert import add_factors, write_factors
-from common.zoo.find import find_weights
+from common import lora
+from common.tools.publish import add_factors, write_factors
+from common.weights import find_weights
 
 # Options that `--init` takes from the weights
 INHERITED = {

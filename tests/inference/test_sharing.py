@@ -21,10 +21,11 @@ from runs import ROOT, script
 from safetensors.torch import load_file, save_file
 from systems import NAMES, SYSTEMS, tiny_data
 
-from common.files.mapped import read_metadata
+from common.tensors import read_metadata
 from common.weights import read_weights
-from common.zoo import hub, licences
-from common.zoo.find import find_weights
+from common import hub
+from common import provenance
+from common.weights import find_weights
 from lbm.weights import IMAGENET
 from stereo.weights import BRANCHES, LOOKUP_KERNEL, PATCH_KERNEL
 
@@ -342,8 +343,8 @@ def test_the_licences_are_those_of_the_published_networks():
     for name in set(NAMES) - {"stereo"}:
         networks += import_module(f"{name}.weights").NETWORKS
     for network in networks:
-        terms = licences.published(hub.NAME.fullmatch(network.source)["repo"])
-        assert licences.title(terms).partition(",")[0] in network.terms, network
+        terms = provenance.published(hub.NAME.fullmatch(network.source)["repo"])
+        assert provenance.licence_title(terms).partition(",")[0] in network.terms, network
 
 
 def test_base_names_its_published_part(tmp_path):
@@ -396,8 +397,8 @@ def test_the_published_file_of_stereo_is_non_commercial(tmp_path):
     ],
 )
 def test_a_later_card_cannot_allow_commercial_use(licence, expected):
-    origins = [{"name": "local weights", "license": licence}, licences.published("yyfz233/Pi3")]
-    assert licences.strictest(origins) == {"license": expected}
+    origins = [{"name": "local weights", "license": licence}, provenance.published("yyfz233/Pi3")]
+    assert provenance.strictest(origins) == {"license": expected}
 
 
 def test_the_published_file_of_pi3_is_known_in_its_usual_place(tmp_path):
@@ -517,7 +518,7 @@ def test_a_licence_file_counts_without_a_card(theirs, tmp_path):
     (theirs / "LICENSE.md").write_text("For research only.\n")
     assert shared("lbm", theirs, tmp_path / "out").data.license == "unknown"
     assert (tmp_path / "out/LICENSE").read_text() == f"For research only.\n\n{OURS}"
-    assert licences.of_folder(ROOT) == {}  # it covers the code, not weights that were put there
+    assert provenance.of_folder(ROOT) == {}  # it covers the code, not weights that were put there
 
 
 def test_names_stay_text_in_the_metadata(tmp_path, publish):

@@ -16,8 +16,8 @@ from safetensors.torch import save_file
 from systems import SYSTEMS, tiny_data
 
 from common.config import Config
-from common.zoo import hub
-from common.zoo.encoders import dinov2_sizes, load_encoder, timm_name
+from common import hub
+from common.encoders import dinov2_sizes, load_encoder, timm_name
 from moge.nets.dinov2 import DINOv2
 from moge.nets.timm_vit import IMAGENET_MEAN, IMAGENET_STD, TimmViT
 from moge.weights import adopt_encoder

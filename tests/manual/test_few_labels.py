@@ -11,7 +11,7 @@ import pytest
 from repetitions import one_of
 from runs import ROOT, metrics, script, section
 
-from common.files.png import write_png16
+from common.files.images import write_png16
 from common.images import read_image, write_image
 from lbm.inference import pseudo_labels as lbm_labels
 from lbm.tools.data import _open_own

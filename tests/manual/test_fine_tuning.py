@@ -15,7 +15,7 @@ from repetitions import LARGEST, one_of
 
 from bench import finetune
 from common.images import write_image
-from common.sets.held_out import first_held_out
+from common.tools.convert import first_held_out
 from lbm.readers import load_pickle
 from lbm.tools import data as lbm_data
 from stereo.readers import list_pairs

@@ -13,7 +13,7 @@ from runs import ROOT, run
 from test_readme import SHORT
 
 from common.images import read_image
-from common.zoo.pretrained import ENCODER
+from common.pretrained import ENCODER
 
 
 @repetition  # of test_readme.py: the demo fine-tunes the same model on the same photographs

@@ -13,7 +13,7 @@ import torch
 from runs import section
 from test_export import MOGE_V1, MOGE_V2, PI3, STEREO
 
-from common.zoo import hub
+from common import hub
 from moge.model import MoGeV1, MoGeV2
 from pi3.model import Pi3, Pi3X
 from stereo.model import FoundationStereo, predict_coarse_to_fine

@@ -127,7 +127,7 @@ def test_a_second_epoch_without_set_epoch_warns_once(name, tmp_path_factory):
 @pytest.mark.expensive
 @pytest.mark.filterwarnings("error:set_epoch")
 def test_workers_without_set_epoch_warn_once(tmp_path_factory, monkeypatch):
-    monkeypatch.setattr("common.sets.dataloader._worker_has_warned", mmap.mmap(-1, 1))
+    monkeypatch.setattr("common.data._worker_has_warned", mmap.mmap(-1, 1))
     dataset = small_dataset("moge", tmp_path_factory)
     loader = DataLoader(dataset, num_workers=1, multiprocessing_context="fork")
     batches = iter(loader)

@@ -8,7 +8,7 @@ import torch
 from ablations import AUROC, DELTA, DEPTH, EPE, NORMALS, PSNR, ROTATION, SKY, TRANSLATION, ZOOM
 from repetitions import repetition
 
-from common.zoo.pretrained import ENCODER
+from common.pretrained import ENCODER
 
 pytestmark = pytest.mark.expensive
 

@@ -8,7 +8,8 @@ import yaml
 from runs import ROOT, checkpoint, metrics, script
 from test_moge_train import TINY, V2, images  # noqa: F401 - a fixture
 
-from common import config, optim
+from common import config
+from common import optim
 from common.command_line import refuse_idle
 from common.log import Logger
 from common.weights import read_weights

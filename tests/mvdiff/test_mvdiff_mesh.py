@@ -11,7 +11,7 @@ import trimesh
 from PIL import Image
 from runs import ROOT, run, script
 
-from common.files import storage
+from common.tools import commands
 from mvdiff import infer
 from mvdiff.inference.inputs import read_input
 from mvdiff.inference.mesh import _fit, reconstruct
@@ -166,7 +166,7 @@ def test_normals_of_renderings_are_rotated_into_the_front_axes(rendered, tmp_pat
     base = np.loadtxt(folder / "000_front_RT.txt")[:, :3] @ [x, -z, y]
     assert ((views.normals @ base > 0.999).sum((1, 2)) > 30).sum() >= 2
 
-    storage.pack(folder.parents[1], tmp_path / "packed")
+    commands.pack(folder.parents[1], tmp_path / "packed")
     packed = read_views(tmp_path / "packed" / "con" / "cone_pose000")
     assert np.array_equal(packed.normals, views.normals)
 

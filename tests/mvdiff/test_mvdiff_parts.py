@@ -13,7 +13,7 @@ from safetensors.torch import load, load_file, save_file
 from systems import SYSTEMS, tiny_data
 
 from common.images import read_image
-from common.zoo import hub
+from common import hub
 from mvdiff import weights
 from mvdiff.nets.vae import AutoencoderKL
 

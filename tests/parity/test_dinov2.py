@@ -8,7 +8,7 @@ import pytest
 import torch
 from repetitions import all_but
 
-from common.zoo.pretrained import published_names
+from common.pretrained import published_names
 from moge.nets import dinov2
 
 

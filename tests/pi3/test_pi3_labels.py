@@ -16,7 +16,7 @@ from scipy.spatial.transform import Rotation
 from street_files import lidar
 
 from common import data
-from common.files.png import write_png16
+from common.files.images import write_png16
 from common.images import write_image
 from pi3 import train
 from pi3.dataset import open_data, prepare

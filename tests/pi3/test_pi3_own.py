@@ -19,7 +19,7 @@ from scipy.spatial.transform import Rotation
 from test_pi3_train import NET, WIDTHS
 from test_pi3_train import call as run_script
 
-from common.files.png import write_png16
+from common.files.images import write_png16
 from common.images import write_image
 from pi3 import train
 from pi3.dataset import open_split

@@ -14,7 +14,7 @@ from test_pi3_class import SOURCE, fit
 from test_pi3_own import walk, write_sequence
 from test_pi3_train import WIDTHS
 
-from common.files.mapped import read_metadata, save_safetensors
+from common.tensors import read_metadata, save_safetensors
 from common.weights import read_weights
 from pi3.formats import agreement
 from pi3.inference import refine

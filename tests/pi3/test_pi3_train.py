@@ -26,7 +26,8 @@ from runs import (
 from test_pi3_data import small_scenes, write, write_folder
 from torch import nn
 
-from common import data, dist
+from common import data
+from common import dist
 from common.images import read_image
 from common.log import Logger
 from common.skips import Skips

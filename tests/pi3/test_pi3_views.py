@@ -254,7 +254,7 @@ def test_only_an_empty_list_ends_the_scales_distillation(
     command, tmp_path, tmp_path_factory, monkeypatch, options
 ):
     scenes = small_scenes(tmp_path_factory)
-    monkeypatch.setattr("common.training.replay._find", lambda *_, **__: scenes)
+    monkeypatch.setattr("common.replay._find", lambda *_, **__: scenes)
     script(*command, f"workspace={tmp_path}", *(it.format(scenes=scenes) for it in options.split()))
     assert (metrics(tmp_path)[2].get("loss/preserved_scale", 0) > 0) == (options != "preserve=[]")
 

@@ -18,9 +18,12 @@ from repetitions import long_only, one_of
 from runs import QUICK_START, ROOT
 from systems import NAMES, SYSTEMS, tiny_data
 
-from common import data, dist
-from common.files.photographs import result_names
-from common.runtime import memory, system
+from common import data
+from common import dist
+from common.files.frames import result_names
+from common import memory
+from common import errors
+from common import system
 from moge import eval as moge_eval
 from moge.baselines import constant_plane
 
@@ -43,7 +46,7 @@ for script in sys.argv[1:]:
         runpy.run_path(script, run_name="__main__")
     except SystemExit as end:
         assert not end.code, script
-print("can fork:", sys.modules["common.runtime.system"].CAN_FORK)
+print("can fork:", sys.modules["common.system"].CAN_FORK)
 """
 
 
@@ -65,7 +68,7 @@ def text_of(path: Path) -> str:
 def test_only_one_module_asks_for_the_system():
     asks = re.compile(r"sys\.platform|os\.name\b|import (fcntl|resource|msvcrt)|cv2\.imread\(")
     found = [path.relative_to(ROOT).as_posix() for path in SOURCES if asks.search(text_of(path))]
-    assert found == ["common/runtime/system.py"]
+    assert found == ["common/system.py"]
 
 
 @pytest.mark.rule
@@ -131,7 +134,7 @@ def test_memory_on_a_mac(monkeypatch):
     monkeypatch.setattr(system.os, "sysconf", {"SC_PHYS_PAGES": 10**6, "SC_PAGE_SIZE": 16384}.get)
     monkeypatch.setattr(memory, "read", lambda path: "")
     assert system.peak_memory() == 2_000_000 and memory.free_memory() == 8_192_000_000
-    assert memory.is_exhausted(RuntimeError("DefaultCPUAllocator: not enough memory: you tried"))
+    assert errors.is_exhausted(RuntimeError("DefaultCPUAllocator: not enough memory: you tried"))
 
 
 def test_a_file_in_use_is_replaced_when_it_is_free(monkeypatch):

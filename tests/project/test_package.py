@@ -233,7 +233,7 @@ def test_a_command_that_is_put_together_from_words_names_a_module(quote, monkeyp
 MISSING_DATA = """
 import sys
 sys.path.insert(0, ".")
-from third_party.common.runtime.errors import Failure, tell
+from third_party.common.errors import Failure, tell
 tell(Failure("data/tiny/lbm is missing"))
 """
 

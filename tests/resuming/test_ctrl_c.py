@@ -200,7 +200,7 @@ def test_it_saves_and_stops_a_shell_script(trainer, with_tabulate, tmp_path_fact
 
 INFERENCE = """
 from common import dist
-from common.inference import interruptible
+from common.tools.inference import interruptible
 def main():
     with interruptible("rerun"):
         raise KeyboardInterrupt

@@ -11,7 +11,7 @@ import runs
 from edits import each, only
 from labs import lab  # noqa: F401
 
-from common.runtime import watch
+from common import watch
 from common.stop import Stop
 
 pytestmark = pytest.mark.expensive
@@ -78,7 +78,7 @@ def test_time_in_suspension_does_not_count(lab):
 def test_a_hanging_run_ends_although_it_cannot_print():
     code = """
 import sys, time
-from common.runtime import watch
+from common import watch
 sys.stderr = open("/dev/full", "w")
 with watch.watchdog(0.1):
     watch.at(0, "data")

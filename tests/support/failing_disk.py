@@ -27,8 +27,8 @@ import pytest
 from runs import ROOT
 
 from common import dist
-from common.files import cached
-from common.runtime import watch
+from common.files import storage
+from common import watch
 
 PACKAGES = ("common", "lbm", "moge", "mvdiff", "pi3", "stereo")
 _PRODUCT = tuple(f"{ROOT / name}/" for name in PACKAGES)
@@ -191,7 +191,7 @@ def _file_caches() -> list:
     modules = [it for name, it in sys.modules.items() if name.partition(".")[0] in PACKAGES]
     values = [it for module in modules for it in vars(module).values()]
     functions = [it for it in values if type(it) is FunctionType and hasattr(it, "cache_clear")]
-    return [it for it in functions if it.__code__.co_filename == cached.__file__]
+    return [it for it in functions if it.__code__.co_filename == storage.__file__]
 
 
 class Trial:

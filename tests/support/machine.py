@@ -8,7 +8,7 @@ import shutil
 import subprocess
 from pathlib import Path
 
-from common.runtime import memory
+from common import memory
 
 ROOT = Path(__file__).resolve().parents[2]
 MOST_PROCESSES = 8
@@ -30,8 +30,10 @@ def cores() -> float:
 
 def quota(folder: Path) -> float:
     """The cores that a control group of version 2 or 1 allows."""
-    words = memory.read(folder / "cpu.max").split()
-    words = words or [memory.read(folder / f"cpu.cfs_{name}_us") for name in ("quota", "period")]
+    words = memory._text_of(folder / "cpu.max").split()
+    words = words or [
+        memory._text_of(folder / f"cpu.cfs_{name}_us") for name in ("quota", "period")
+    ]
     is_limited = words[0].strip().isdigit()  # else "max", -1 or no file
     return int(words[0]) / int(words[1]) if is_limited else math.inf
 

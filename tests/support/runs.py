@@ -90,7 +90,7 @@ def script(*words, code: int = 0, cwd: Path = ROOT) -> str:
     module, from its first line to its end and return its output.
     """
     from common.files import copies
-    from common.runtime import system
+    from common import system
 
     copies.checked.clear()  # as in a new process
     copies.printed.clear()

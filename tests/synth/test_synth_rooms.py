@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 from repetitions import one_of
 
-from common.sets.tartanair import TartanAir
+from common.rgbd.tartanair import TartanAir
 from stereo.readers import list_pairs, read_truth, read_views
 from synth.__main__ import main
 from synth.polygons import face_normals, unit

@@ -40,7 +40,7 @@ SCENES = {
 SKIPPED = {
     "common.source.record": None,
     "common.source.of_training": {},
-    "common.training.launch_log.describe": [],
+    "common.source.describe": [],
 }
 
 

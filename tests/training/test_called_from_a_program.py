@@ -47,7 +47,7 @@ import sys
 
 sys.path.insert(0, "")
 from common import dist
-from common.sets.rgbd import Reader
+from common.rgbd.frames import Reader
 from pi3 import train
 
 parsed, usable = set(), Reader.usable

@@ -13,7 +13,7 @@ from systems import NAMES
 from test_moge_train import V2
 from torch import nn
 
-from common.files.png import write_png16
+from common.files.images import write_png16
 from common.images import write_image
 from moge import metrics as moge_metrics
 from moge import train

@@ -13,7 +13,7 @@ from systems import NAMES
 from torch import Tensor, nn
 
 from common.log import Logger
-from common.zoo import lora
+from common import lora
 from moge.nets.dinov2 import PLAIN, REGISTERS, DINOv2
 from moge.nets.timm_vit import TimmViT
 

@@ -10,7 +10,7 @@ from runs import ROOT, script
 from short_runs import Tiny
 from systems import NAMES, tiny_data
 
-from common.runtime.bars import progress_bar
+from common.bars import progress_bar
 from mvdiff.eval import summary
 from mvdiff.eval import table as mvdiff_table
 from mvdiff.readers import spread_over_meshes

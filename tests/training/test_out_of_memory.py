@@ -12,8 +12,8 @@ from systems import SYSTEMS, tiny_data
 from torch.nn.modules.module import register_module_forward_pre_hook
 
 from common.config import MISSING, find
-from common.runtime.memory import add_advice
-from common.training import out_of_memory
+from common.memory import add_advice
+from common import memory
 from pi3.model import Pi3
 
 TEXT = "CUDA out of memory. Tried to allocate 2.00 GiB.\nSee the documentation"
@@ -107,9 +107,9 @@ STEPS = [
 
 @pytest.mark.parametrize(("command", "ranks", "remedies"), STEPS, ids=[it[0] for it in STEPS])
 def test_a_step_gets_the_first_remedies_that_it_does_not_use(command, ranks, remedies, monkeypatch):
-    monkeypatch.setattr(out_of_memory, "world_size", lambda: ranks)
+    monkeypatch.setattr(memory, "world_size", lambda: ranks)
     cfg = parse(command)
-    line = out_of_memory.for_step(cfg)
+    line = memory.for_step(cfg)
     assert line == line_of(*remedies)
     for key in re.findall(r"batch_size|accumulation|(?<=samples \()[\w.]+", line):
         assert find(cfg, key) not in (MISSING, None)
@@ -121,7 +121,7 @@ def test_a_step_gets_the_first_remedies_that_it_does_not_use(command, ranks, rem
         key, _, text = option.partition("=")
         values = meanings.get(text, (text,))
         assert find(changed, key) in values and find(cfg, key) not in values
-        assert option not in out_of_memory.for_step(changed)
+        assert option not in memory.for_step(changed)
 
 
 @pytest.mark.rule
@@ -148,7 +148,7 @@ def test_a_validation_gets_its_own_options(system, remedy, monkeypatch):
     monkeypatch.chdir(ROOT)
     command = f"{system} config={system}/configs/tiny.yaml"
     cfg = parse(command)
-    line = out_of_memory.for_validation(cfg)
+    line = memory.for_validation(cfg)
     assert line == f"Out of memory in validation: try {remedy}, or turn it off with --val off"
     assert all(find(cfg, key) is not MISSING for key in re.findall(r"val\.\w+", line))
 
@@ -163,5 +163,5 @@ def test_a_validation_gets_its_own_options(system, remedy, monkeypatch):
 def test_a_users_own_option_and_the_phase_of_the_run():
     cfg = parse("lbm batch_size=1")
     cfg["parallel"] = "ddp"
-    assert out_of_memory.for_run(cfg, "training") == line_of(CHECKPOINTING, smaller("data.frames"))
-    assert out_of_memory.for_run(cfg, "validation") == out_of_memory.for_validation(cfg)
+    assert memory.for_run(cfg, "training") == line_of(CHECKPOINTING, smaller("data.frames"))
+    assert memory.for_run(cfg, "validation") == memory.for_validation(cfg)

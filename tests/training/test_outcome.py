@@ -6,7 +6,7 @@ import pytest
 import runs
 from systems import NAMES, SYSTEMS, tiny_data
 
-from common.scoring.results import Result
+from common.scores import Result
 from common.validation import Validation
 from common.weights import read_weights
 

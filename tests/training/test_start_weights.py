@@ -15,8 +15,8 @@ from torchvision.models import resnet18
 import stereo.train
 from common import optim
 from common.weights import read_weights
-from common.zoo import hub
-from common.zoo.origins import origins_of
+from common import hub
+from common.origins import origins_of
 from moge.eval import MEASURES
 from moge.training.sets import measures_of
 from stereo.model import FoundationStereo

@@ -15,7 +15,8 @@ from systems import NAMES
 from test_shipped_configs import RECIPES, SHIPPED, Recipe
 
 from common import config
-from common.options import shipped
+from common import options as shipped
+from common.options import is_shipped
 from moge.training import loss_table
 
 
@@ -78,7 +79,7 @@ def test_a_users_file_inside_configs_is_not_the_projects(tmp_path, monkeypatch):
     monkeypatch.setattr(shipped, "_PROJECT", tmp_path)
     folder = tmp_path / "lbm/configs"
     folder.mkdir(parents=True)
-    assert shipped.is_shipped(folder / "own.yaml")
+    assert is_shipped(folder / "own.yaml")
     cfg = parse("lbm", written(folder, "model: {input_size: [384, 512]}"))
     assert cfg.is_chosen("model.input_size")
 

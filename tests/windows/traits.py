@@ -6,13 +6,15 @@ import threading
 from pathlib import Path
 
 from common import checkpoint
-from common.files import locks, storage
+from common.files import disk
+from common.files import storage
 from common.files.disk import safe_join
-from common.files.photographs import result_names
-from common.runtime import memory, system
+from common.files.frames import result_names
+from common import memory
+from common import system
 
 folder = Path("traits")
-held = locks.lock(folder)
+held = disk.lock(folder)
 second = "import sys; sys.path[0] = ''; from common.runtime import system as s"
 second += "; s.lock_file(open('traits/lock', 'a+'))"
 pipes = {"stdin": subprocess.DEVNULL, "capture_output": True}

@@ -10,7 +10,7 @@ from scipy import ndimage
 from torch import Tensor
 from tqdm import tqdm
 
-from common.runtime.bars import progress_bar
+from common.bars import progress_bar
 
 from ._cameras import Cameras, align_cameras, look_up, shift_cameras, to_coordinates
 from ._grid import Grid, empty_grid, trace

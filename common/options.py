@@ -1,0 +1,671 @@
+"""Reads a trainer's options: configs/default.yaml, each `--config FILE`, then the command line.
+
+Words are --key value, --key=value, key=value, --switch and --no-switch, with section.key where
+nested. The nested keys of a file merge with those before it. `_replaces` has the exceptions.
+
+Three sections of a file apply only to some runs: `small` and `base` if the initial weights descend
+from that included model, and `with_lora` if `lora` is set.
+"""
+
+import os
+import re
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from fnmatch import fnmatchcase
+from functools import partial
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+import yaml
+
+from . import config
+from .config import MISSING, Config, find, flatten, is_in
+
+INCLUDED = ("small", "base")  # the included models, for which own.yaml has sections
+_PROJECT = Path(__file__).resolve().parents[1]
+_IN_ALL = "default.yaml own.yaml tiny.yaml small.yaml base.yaml"
+_OTHERS = {
+    "lbm": "base_resnet.yaml",
+    "stereo": "iterations.yaml mix.yaml sceneflow.yaml stereo_v1.json",
+    "moge": "base_encoder.yaml base_lora.yaml public.yaml v1.json v2.json",
+    "pi3": "base_lora.yaml overfit.yaml tiny_x.yaml train_pi3_conf.yaml train_pi3_highres.yaml"
+    " train_pi3_lowres.yaml train_pi3x.yaml",
+    "mvdiff": "image.yaml joint.yaml variation.yaml",
+}
+
+
+def is_shipped(file: Path | None) -> bool:
+    """Whether a file is one of the project's recipes, which an upgrade may change."""
+    if file is None:
+        return False
+    folder = file.resolve().parent
+    if folder.name != "configs" or folder.parent.parent != _PROJECT:
+        return False
+    others = _OTHERS.get(folder.parent.name, " ".join(_OTHERS.values()))  # it may be renamed
+    return file.resolve().name in f"{_IN_ALL} {others}".split()
+
+
+# ------------------------------------------------------------------------------ values
+
+TYPED = "the command line"  # as the source of an option
+# Options of all five trainers for which null means never, none or off
+NULLABLE = ("*_every", "keep_last", "grad_clip", "patience", "timeout", "max_bad_steps")
+NULLABLE += ("data.replay",)
+
+
+@dataclass(frozen=True)
+class Schema:
+    """How one trainer takes its options: see its command_line.py."""
+
+    # Lists every option. aliases.yaml beside it has the names that they have in other trainers:
+    # null means that the option has no meaning here, and a "?" that null in a file is ignored
+    defaults: Path
+    # Sets the trainer's own keys from `shorthands`, and checks the values
+    translate: Callable[["Options"], None] = lambda cfg: None
+    shorthands: Sequence[str] = ()  # options of all five trainers that `defaults` lacks
+    free: Sequence[str] = ()  # sections that take any key, such as moge's `loss`
+    nullable: Sequence[str] = NULLABLE  # patterns of the numbers and switches that may be null
+    counts: Sequence[str] = ()  # numbers that must be at least 1
+    required: Callable[["Options"], Iterable[str]] = lambda cfg: ()  # others that cannot be null
+    answers: Mapping[str, str] = field(default_factory=dict)  # for `hints.answer`
+    # "small", "base" or "none": the included model that initial weights descend from
+    ancestor_of: Callable[[str], str] = lambda name: "none"
+    # (name, value) in our form, where the official trainer writes a value differently
+    convert: Callable[[str, Any], tuple[str, Any]] = lambda name, value: (name, value)
+
+
+@dataclass(frozen=True, eq=False)
+class Given:
+    """An option as a config file or the command line has set it."""
+
+    name: str  # `data` or `val` if it was given in that short form, else the key
+    key: str
+    value: Any
+    file: Path | None
+
+    @property
+    def typed(self) -> bool:
+        return self.file is None
+
+
+class Options(Config):
+    """A trainer's config, which also knows what the command has set."""
+
+    schema: Schema
+    defaults: Config
+    files: list[Path]  # the config files that the command names
+    given: list[Given]  # in the order in which they override each other
+    sources: dict[str, str]  # {dotted key: its file, or TYPED}, in that order, without shorthands
+    ignored: dict[str, Any]  # options of the official trainers that mean nothing here
+
+    def __init__(self, schema: Schema, defaults: Config) -> None:
+        super().__init__(defaults)
+        vars(self).update(schema=schema, defaults=defaults)
+        vars(self).update(files=[], given=[], sources={}, ignored={})
+
+    def last_given(self, key: str) -> Given | None:
+        """The setting of a dotted key that counts; None if it was never set."""
+        return next((option for option in reversed(self.given) if option.key == key), None)
+
+    def is_typed(self, key: str) -> bool:
+        """Whether the command line sets `key`, or a section that contains it."""
+        return source_of(self.sources, key) == TYPED
+
+    def is_chosen(self, key: str) -> bool:
+        """Whether the command line or a file of the user's sets `key`, and not one of ours."""
+        source = source_of(self.sources, key)
+        return source is not None and (source == TYPED or not is_shipped(Path(source)))
+
+    def assign(self, key: str, value: Any, file: Path | None) -> None:
+        """Sets an option for `file`, or the command line. Raises ValueError for a wrong type."""
+        default = config.find(self.defaults, key)
+        if not any(is_in(key, section) for section in self.schema.free):
+            if default is MISSING:
+                raise KeyError(key)
+            value = config.fit(value, default, key)
+            is_signed = isinstance(default, int | float) and default < 0
+            if isinstance(value, int | float) and not (is_signed or value >= 0):  # or NaN
+                raise ValueError(f"'{key}' must not be negative, but is {value}: see `--help all`")
+        config.put(self, key, value)
+        for inner in [it for it in self.sources if is_in(it, key)]:
+            del self.sources[inner]
+        self.sources[key] = str(file or TYPED)
+
+    def adopt(self, section: str, stored: Mapping[str, Any]) -> None:
+        """Takes the values in `stored` for the keys of `section` that are left at their default."""
+        own = config.find(self, section)
+        defaults = config.find(self.defaults, section)
+        for name, value in stored.items():
+            is_default = name in own and own[name] == defaults.get(name)
+            if is_default and not self.is_chosen(f"{section}.{name}"):
+                own[name] = config.wrap(value)
+
+
+def source_of(sources: Mapping[str, str], key: str) -> str | None:
+    """The file that sets `key` or a section that contains it; or TYPED; or None for a default."""
+    return next((sources[it] for it in reversed([*sources]) if is_in(key, it)), None)
+
+
+# ------------------------------------------------------------------------------ precedence
+
+
+def yield_to(cfg: Options, switch: str, *keys: str) -> None:
+    """Turns off the option `switch` if a later config file or the command line sets one of `keys`.
+
+    Does nothing unless `switch` comes from a config file.
+
+    keys: the options that `switch` adapts to the data. Subkeys count, and * matches a list index.
+    """
+    option = cfg.last_given(switch)
+    if option is None or option.typed:
+        return
+    later = [it for it in cfg.given[cfg.given.index(option) :] if it.file != option.file]
+    for given in later:
+        if any(fnmatchcase(f"{given.key}.", f"{key}.*") for key in keys):
+            cfg.assign(switch, False, given.file)
+
+
+# ------------------------------------------------------------------------------ names
+# YAML would otherwise parse `2024_01` as a number, and treat the end of `run #2` as a comment.
+# So `--workspace 1e-4` writes into 1e-4/. `null` unsets such an option; so do `off`, `false` and `no`
+# if it is optional.
+
+OptionOf = Callable[[str], str]  # maps a dotted key in a YAML document to the option that it sets
+
+_STRING = "tag:yaml.org,2002:str"
+_NULL = ("", "~", "null", "Null", "NULL")
+_OFF = ("off", "false", "no", "[]")
+# pi3's data sets. A wildcard would also match the options that users add, such as data.noise.depth
+_SETS = ("tartanair", "scannet", "co3d", "wai", "vggt_omega", "sintel", "seven_scenes", "nrgbd")
+_SETS += ("dtu", "eth3d", "re10k", "hypersim", "folder")
+_PUBLIC = ("data.wai", "data.vggt_omega")
+# Options that also accept a list of names
+_LISTS = ("init_allow", "lora_layers", "trainable_modules", *(f"{it}.masks" for it in _PUBLIC))
+_LISTS += ("*datasets.*.exclude", "*datasets.*.index")
+# Options that can be turned off
+_OPTIONAL = ("init", "checkpoint", "backbone_weights", "encoder_weights", "resnet18")
+_OPTIONAL += ("vit_checkpoint", "cnn_checkpoint", "vggt_path", "sky.ckpt", "parts.*")
+_OPTIONAL += ("remote_cache", "data.cache", "data.object_list", "data.invalid_list")
+_OPTIONAL += ("val", "val.root", "val.keep", "val.pictures", "data.*.root", "data.*.test_root")
+_OPTIONAL += ("data.exclude", *(f"data.{name}.exclude" for name in _SETS), *_LISTS)
+_OPTIONAL += tuple(f"{it}.{key}" for it in _PUBLIC for key in ("scenes", "test_scenes"))
+_OTHER_NAMES = ("workspace", "name", "data", "data.root", "data.replay_from")
+_OTHER_NAMES += ("data.folder.camera", "data.wai.depth")
+_OTHER_NAMES += tuple(f"*datasets.*.{key}" for key in ("path", "name", "split", "depth"))
+_OTHER_NAMES += tuple(f"{key}.*" for key in _LISTS)
+
+
+def takes_name(key: str) -> bool:
+    return _is_among(key, (*_OPTIONAL, *_OTHER_NAMES))
+
+
+def takes_list(key: str) -> bool:
+    return _is_among(key, _LISTS)
+
+
+def value_of(key: str, text: str) -> str | bool | None:
+    """Returns `text` unchanged, or None for null, or False if it turns off an optional `key`."""
+    if text in _NULL:
+        return None
+    is_off = text.lower() in _OFF or (text == "0" and key.endswith("cache"))
+    if is_off and _is_among(key, _OPTIONAL):
+        return False
+    return text
+
+
+def keep_as_written(root: yaml.Node, option_of: OptionOf) -> None:
+    """Tags the paths, names and top-level keys in a composed YAML document as strings."""
+    seen: set[yaml.Node] = set()
+
+    def visit(node: yaml.Node, key: str) -> yaml.Node:
+        if isinstance(node, yaml.ScalarNode):
+            option = option_of(key)
+            if takes_name(option) and value_of(option, node.value):
+                # Return a new node, so that YAML aliases of this one keep their tag
+                return yaml.ScalarNode(_STRING, node.value)
+        elif node not in seen:
+            seen.add(node)
+            if isinstance(node, yaml.SequenceNode):
+                node.value = [visit(item, _below(key, i)) for i, item in enumerate(node.value)]
+            else:
+                node.value = [(name, visit(it, _below(key, name))) for name, it in node.value]
+        return node
+
+    visit(root, "")
+    for name, _ in root.value if isinstance(root, yaml.MappingNode) else ():
+        if isinstance(name, yaml.ScalarNode) and name.value != "<<":
+            name.tag = _STRING
+
+
+def _below(key: str, part: int | yaml.Node) -> str:
+    name = part.value if isinstance(part, yaml.ScalarNode) else part
+    return key if name == "<<" else f"{key}.{name}".removeprefix(".")
+
+
+def _is_among(key: str, patterns: Sequence[str]) -> bool:
+    return any(fnmatchcase(key, pattern) for pattern in patterns)
+
+
+# ------------------------------------------------------------------------------ hints
+
+SHARED_HELP = """\
+Options of all five trainers:
+  --config FILE         config file, such as configs/own.yaml; later files override earlier ones
+  --init WEIGHTS        initial weights: small or base (included), official (not in stereo),
+                        owner/name on Hugging Face, a file, or a run folder
+  --data PATH           training data: the output of `tools/data.py convert`, or FILE.py:NAME
+  --val PATH            validation data; default: the held-out part of --data
+  --val.select_by NAME  the validation score that selects the best weights
+  --steps N             total optimizer steps; --max_steps stops early without changing the schedule
+  --batch_size N        samples per GPU (pi3: images)
+  --total_batch_size N  samples per step across all GPUs; sets gradient accumulation to match
+  --lr RATE             peak learning rate
+  --encoder_lr RATE     peak learning rate of the encoder (not in mvdiff)
+  --freeze_encoder      do not train the encoder (not in mvdiff)
+  --weight_decay X      weight decay
+  --lora RANK           fine-tune with LoRA
+  --overfit             repeat the first step's batches, to check that the loss falls
+  --workspace OUT       run folder; rerun the same command to resume"""
+
+# Option names that other trainers use, by topic. The first matching topic wins.
+_TOPICS = {
+    "output": "out output out_dir outdir output_dir save_dir log_dir logdir name",
+    "resume": "resume resume_from* auto_resume",
+    "device": "device devices gpu gpus num_gpus cuda cpu local_rank",
+    "length": "epochs num_epochs max_epochs iters_per_epoch iters iterations num_steps",
+    "stop": "max_steps_per_run",
+    "precision": "amp_dtype precision mixed_precision fp16 bf16",
+    "mismatch": "init_strict",
+    "saving": "ckpt_interval",
+    "schedule": "warmup* lr_warmup* lr_scheduler lr_scheduler.* scheduler",
+    "ema": "ema ema_decay ema_warmup use_ema",
+    "rate": "learning_rate optimizer.params.0.lr",
+    "encoder": "encoder_lr backbone_lr freeze_encoder freeze_backbone trained_stages",
+    "optimizer": "optimizer optimizer.* betas eps",
+    "exclude": "data.exclude data.*.exclude data.invalid_list",
+    "validation": "val.dataset val.datasets val.datasets.* data.*.test_root",
+    "data": "data.datasets data.datasets.* data.*.root data.path data_dir data_root dataset",
+    "scored": "val.videos val.pairs val.images val.objects val.samples val.samples.*",
+    "size": "data.resolution data.image_sizes model.input_size data.area_range image_size",
+    "augmentation": "data.augment data.image_augmentation",
+    "pretrained": "resnet18 backbone_weights encoder_weights cnn_checkpoint vit_checkpoint",
+    "preserve": "preserve train_visibility",
+}
+# Hints that apply to all five trainers. Each trainer's command_line.py adds its own.
+_ANSWERS = {
+    "output": "--workspace sets the run's folder",
+    "resume": "run the same command again to resume; --checkpoint selects another step or run",
+    "device": "a GPU is used if there is one; choose it with CUDA_VISIBLE_DEVICES (empty for the"
+    " CPU), and use torchrun for several",
+    "length": "--steps sets the length of the schedule",
+    "stop": "--max_steps stops at a given step",
+    "saving": "--save_every sets the steps between checkpoints",
+    "precision": "--amp sets the precision: bf16, fp16 or off",
+    "mismatch": "--init_allow lists the layers that may differ from the initial weights",
+    "rate": "--lr sets the learning rate",
+    "encoder": "--encoder_lr sets the encoder's learning rate, and --freeze_encoder freezes it",
+    "validation": "--val (val.root) sets the validation data",
+    "data": "--data (data.root) sets the training data",
+}
+
+
+def answer_for(key: str, answers: Mapping[str, str]) -> str:
+    """Returns a hint on this trainer's equivalent of another trainer's option `key`, or "".
+
+    answers: this trainer's own hints, by topic.
+    """
+    for topic, patterns in _TOPICS.items():
+        if any(fnmatchcase(key, pattern) for pattern in patterns.split()):
+            return answers.get(topic) or _ANSWERS.get(topic, "")
+    return ""
+
+
+def suggestion(key: str, names: Mapping[str, str]) -> str:
+    """Returns "did you mean ...?" if `key` is misspelled or lacks its section, otherwise "".
+
+    names: {accepted name: the option that it sets}.
+    """
+    parts = key.split(".")
+    whole = [name for name in names if _is_typo(parts, name.split("."))]
+    ends = [name for name in names if _is_typo(parts, name.split(".")[-len(parts) :])]
+    joined = [name for name in names if _letters(name) == _letters(key)]
+    exact_ends = [name for name in names if name.endswith(f".{key}")]
+    options = dict.fromkeys(names[name] for name in joined or exact_ends or whole or ends)
+    if not 1 <= len(options) <= 3:
+        return ""
+    return f"did you mean {' or '.join(map(repr, options))}?"
+
+
+def _is_typo(typed: Sequence[str], known: Sequence[str]) -> bool:
+    return len(typed) == len(known) and all(map(_is_near, typed, known))
+
+
+def _is_near(typed: str, known: str) -> bool:
+    """Whether two names differ by at most one added, missing, wrong or moved letter.
+
+    Their first letters must match.
+    """
+    typed, known = _letters(typed), _letters(known)
+    if max(len(typed), len(known)) < 4:
+        return typed == known
+    return not _shortened(typed).isdisjoint(_shortened(known))
+
+
+def _shortened(word: str) -> set[str]:
+    return {word} | {word[:i] + word[i + 1 :] for i in range(1, len(word))}
+
+
+def _letters(name: str) -> str:
+    return name.lower().replace("_", "").replace(".", "")
+
+
+# ------------------------------------------------------------------------------ parsing
+
+_SHORT = {"data": "data.root", "val": "val.root"}
+_RECIPE = ("loss", "optimizer", "lr_scheduler")
+_OLD_BASE = "base_until_0_10"  # in stored configs of 0.11 and later, for runs that began before
+_CONDITIONAL = (*INCLUDED, _OLD_BASE, "with_lora")
+_Typed = Sequence[tuple[str, Any]]
+
+
+def parse(words: Sequence[str], doc: str, schema: Schema) -> Options:
+    """Returns the options of a command line. ValueError names what is wrong with it."""
+    if "--help" in words or "-h" in words:
+        _print_help(words, doc, schema)
+        raise SystemExit(0)
+    defaults = config.read(schema.defaults)
+    aliases = _aliases(schema)
+    option_of = partial(_option_of, defaults, aliases)
+    files = {}
+    typed = []
+    for key, text in _split(words, defaults | {"freeze_encoder": False}, aliases):
+        if key == "config":
+            path = _locate(text, schema)
+            files.pop(path, None)  # a file that is named again wins again
+            files[path] = config.read(path, partial(keep_as_written, option_of=option_of))
+            if not files[path] and os.environ.get("RANK", "0") == "0":
+                print(f"WARNING: config file {path} is empty")
+        else:
+            typed.append((key, _typed_value(key, text, defaults)))
+    cfg = build(schema, files, typed)
+    if cfg.ignored and os.environ.get("RANK", "0") == "0":
+        print(f"ignored options: {', '.join(cfg.ignored)}")
+    return cfg
+
+
+def build(schema: Schema, files: dict[Path, Config], typed: _Typed = ()) -> Options:
+    """Returns the options for the contents of config files, and typed (key, value) pairs."""
+    cfg = _merge(schema, files, typed, "none", has_lora=False)
+    preset = "none"
+    if any(name in tree for tree in files.values() for name in INCLUDED):
+        preset = _preset_of(cfg)
+        cfg = _merge(schema, files, typed, preset, has_lora=False)
+        cfg.init_section = preset
+    if cfg.get("lora"):
+        section = cfg.init_section
+        cfg = _merge(schema, files, typed, preset, has_lora=True)
+        cfg.init_section = section
+    schema.translate(cfg)
+    if cfg.get("overfit") and not cfg.is_typed("patience"):
+        cfg.patience = 0  # held-out scores are expected to get worse
+    _check(cfg)
+    return cfg
+
+
+def _print_help(words: Sequence[str], doc: str, schema: Schema) -> None:
+    print(f"{doc.strip()}\n\n{SHARED_HELP}")
+    if {("--help", "all"), ("-h", "all")}.isdisjoint(pairwise(words)):
+        print("\n`--help all` also lists every other option, with its default.")
+        return
+    print("\nOptions (--key value, --key=value or key=value; section.key where nested):\n")
+    print(schema.defaults.read_text(encoding="utf-8"))
+
+
+def _aliases(schema: Schema) -> dict[str, str | None]:
+    path = schema.defaults.with_name("aliases.yaml")
+    aliases = flatten(config.read(path)) if path.exists() else {}
+    return aliases | {"config_path": "config"} | {key: key for key in schema.shorthands}
+
+
+def _key_of(name: str, aliases: dict[str, str | None]) -> str:
+    return (aliases.get(name) or name).removesuffix("?")
+
+
+def _locate(text: str, schema: Schema) -> Path:
+    """A config's path may also be relative to the project, for a command in another folder."""
+    path = Path(text).expanduser()
+    in_project = schema.defaults.parents[2] / path
+    return in_project if in_project.exists() and not path.exists() else path
+
+
+# ------------------------------------------------------------------------------ merging
+
+
+def _preset_of(cfg: Options) -> str:
+    """Which of the sections `small` and `base` applies, or "none". A run keeps its choice."""
+    asked = cfg.init_section or "auto"
+    if asked not in ("auto", "none", *INCLUDED, _OLD_BASE):
+        raise ValueError(f"init_section must be auto, small, base or none, not {asked}")
+    if asked != "auto":
+        return asked
+    workspace = cfg.workspace or f"outputs/{cfg.get('name')}"
+    forked = re.sub(r":\d+$", "", str(cfg.checkpoint))
+    for path in (Path(workspace, "config.yaml"), Path(forked, "config.yaml")):
+        is_run = path.is_file() and path.with_name("checkpoint").is_dir()
+        stored = config.read(path) if is_run else {}
+        if stored.get("init_section", "auto") != "auto" and stored.get("init") == cfg.init:
+            return stored["init_section"]  # the initial weights may be gone
+    if cfg.init in INCLUDED:
+        return cfg.init
+    return cfg.schema.ancestor_of(str(cfg.init)) if cfg.init else "none"
+
+
+def _merge(
+    schema: Schema, files: dict[Path, Config], typed: _Typed, preset: str, has_lora: bool
+) -> Options:
+    defaults = config.read(schema.defaults)
+    for_lora = Config({"with_lora": defaults.pop("with_lora", {})})
+    cfg = Options(schema, defaults)
+    cfg.files.extend(files)
+    aliases = _aliases(schema)
+    for path, tree in [(schema.defaults, for_lora), *files.items()]:
+        try:
+            for name, value in _entries(cfg, _parts(tree, preset, has_lora)):
+                if value is not None or not str(aliases.get(name)).endswith("?"):
+                    _take(cfg, name, value, path, aliases)
+        except ValueError as error:
+            raise ValueError(f"config file {path}: {error}") from None
+    for name, value in typed:
+        _take(cfg, name, value, None, aliases)
+    return cfg
+
+
+def _parts(tree: Config, preset: str, has_lora: bool) -> list[dict[str, Any]]:
+    """The parts of a file that apply, in their order: its top level, and its special sections."""
+    for name in _CONDITIONAL:
+        if not isinstance(tree.get(name), dict | None):
+            remedy = "to combine files, repeat --config"
+            raise ValueError(f"'{name}' is a section of options, not a parent file: {remedy}")
+    if preset == _OLD_BASE and preset not in tree:
+        preset = "base"
+    parts = [tree, tree.get(preset) or {}]
+    if has_lora:
+        parts += [part.get("with_lora") or {} for part in parts]
+    return [{key: it for key, it in part.items() if key not in _CONDITIONAL} for part in parts]
+
+
+def _entries(cfg: Options, parts: list[dict[str, Any]]) -> Iterator[tuple[str, Any]]:
+    """Yields the dotted keys and values that a file sets. One that is a section replaces it."""
+    named = parts[0].pop("replace", [])
+    if not isinstance(named, list) or any(it not in cfg.schema.free for it in named):
+        raise ValueError(f"'replace' takes a list of these sections: {list(cfg.schema.free)}")
+    if all(any(section in part for part in parts) for section in _RECIPE):
+        named = cfg.schema.free  # a whole recipe, such as a run's config.yaml
+    for part in parts:
+        replaced = [it for it in cfg.schema.free if it in named or _replaces(cfg, it, part)]
+        for key, value in flatten(part, tuple(replaced)).items():
+            if value != {} or key in replaced or not isinstance(find(cfg, key), dict):
+                yield key, value
+
+
+def _replaces(cfg: Options, section: str, part: dict[str, Any]) -> bool:
+    """Whether a file that is no whole recipe replaces a free section, instead of merging with it.
+
+    It does so with the table of losses, and where it has another `type`: the arguments of one
+    optimizer or scheduler do not fit another.
+    """
+    value = part.get(section)
+    if not isinstance(value, dict):
+        return False
+    before = cfg.get(section) or {}
+    if section != "loss":
+        return value.get("type", before.get("type")) != before.get("type")
+    if find(part, "model.encoder") is not MISSING:  # a network of its own, with its own losses
+        return True
+    for label, row in value.items():
+        if dropped := [name for name in before.get(label) or () if name not in (row or ())]:
+            fault = f"`loss` replaces the whole table, and lacks {label}.{dropped[0]}"
+            remedy = f"to change one term, write its key with dots, as loss.{label}.TERM.weight"
+            raise ValueError(f"{fault}: {remedy}; or add the line `replace: [loss]`")
+    return True
+
+
+def _take(
+    cfg: Options, name: str, value: Any, file: Path | None, aliases: dict[str, str | None]
+) -> None:
+    """Sets an option of a file or of the command line, and records it in `cfg.given`."""
+    listed = name if name in aliases else f"{name.partition('.')[0]}.*"
+    if aliases.get(listed, "") is None:
+        cfg.ignored[name] = value
+        return
+    name, value = cfg.schema.convert(_key_of(name, aliases), value)
+    key = name
+    if name in ("val", "val.root") and value is False:  # --val off
+        key, value = "val.root", None
+    if type(value) is int and takes_name(key) and not _is_numeric(cfg.defaults, key):
+        value = str(value)  # in a JSON file
+    if name in _SHORT and (file is None or isinstance(value, str)):
+        key = _SHORT[name]
+        if isinstance(value, bool):
+            raise ValueError(f"--{name} needs a folder or FILE.py:NAME")
+    if value is None and isinstance(find(cfg.defaults, key), dict) and key != "lr_scheduler":
+        if file is None or key.startswith("loss."):
+            raise ValueError(f"'{key}' is a section, and cannot be null: set its keys one by one")
+        return  # a section of comments alone
+    cfg.given.append(Given(name, key, config.wrap(value), file))
+    if key in cfg.schema.shorthands:
+        return
+    answer = answer_for(key, cfg.schema.answers)
+    is_plain = value and not isinstance(value, dict)
+    if answer and is_plain and isinstance(find(cfg.defaults, key), dict):
+        raise ValueError(f"'{key}' must be a section of keys, not {value!r}: {answer}")
+    try:
+        cfg.assign(key, value, file)
+    except KeyError:
+        known = {other: _key_of(other, aliases) for other in aliases if aliases[other]}
+        known |= _SHORT | {other: other for other in flatten(cfg.defaults)}
+        hint = f"{answer}." if answer else suggestion(key, known)
+        hint = hint or "this trainer has no such option."
+        raise ValueError(f"unknown key '{key}': {hint} `--help all` lists every key") from None
+
+
+def _check(cfg: Options) -> None:
+    """Refuses values that are empty or out of range."""
+    schema = cfg.schema
+    required = ["workspace", *schema.required(cfg)]
+    if cfg.get("lora"):
+        required.append("lora_layers")
+    for key, default in flatten(cfg.defaults, tuple(schema.free)).items():
+        is_nullable = any(fnmatchcase(key, pattern) for pattern in schema.nullable)
+        if isinstance(default, int | float) and not is_nullable:
+            required.append(key)
+    for key in required:
+        if find(cfg, key) is None:
+            raise ValueError(f"'{key}' is empty: set a value, or remove the key")
+    for key in ("batch_size", "accumulation", *schema.counts):
+        value: Any = find(cfg, key)
+        if value is not MISSING and (value or 0) < 1:
+            raise ValueError(f"{key} must be at least 1, not {value}")
+    if cfg.get("seed", 0) >= 2**64:
+        raise ValueError(f"seed must be below 2**64, not {cfg.seed}")
+
+
+# ------------------------------------------------------------------------------ words
+
+
+def _split(
+    words: Sequence[str], defaults: dict[str, Any], aliases: dict[str, str | None]
+) -> Iterator[tuple[str, str]]:
+    """Yields (key, text) for the words of a command line."""
+    rest = list(words)
+    while rest:
+        word = rest.pop(0)
+        name, equals, text = word.removeprefix("--").partition("=")
+        key = _key_of(name.replace("-", "_"), aliases)
+        if not equals and not word.startswith("--"):
+            raise ValueError(f"unexpected argument '{word}': write --key value or key=value")
+        if not equals:
+            default = find(defaults, key)
+            if default is MISSING and key.startswith("no_"):
+                key = _key_of(key.removeprefix("no_"), aliases)
+                text = "false"
+            elif not rest or rest[0].startswith("--"):
+                text = "true"  # a switch
+            elif isinstance(default, bool) and "=" in rest[0]:
+                text = "true"  # followed by key=value
+            else:
+                text = rest.pop(0)
+        yield key, text
+
+
+def _option_of(defaults: Config, aliases: dict[str, str | None], key: str) -> str:
+    """The option that a dotted key of a config file sets, if it may take a name."""
+    section, _, rest = key.partition(".")
+    option = _key_of(rest if section in _CONDITIONAL else key, aliases)
+    return "" if _is_numeric(defaults, option) else option
+
+
+def _is_numeric(defaults: Config, key: str) -> bool:
+    """Whether an option is a number or a switch, as one that a user has added may be."""
+    return isinstance(find(defaults, key), int | float)
+
+
+def _typed_value(key: str, text: str, defaults: Config) -> Any:
+    """The value of an option on the command line."""
+    default = find(defaults, key)
+    is_text = isinstance(default, str) or key in ("workspace", "data")
+    if text == "None" and not is_text:
+        text = "null"  # as sweep tools write it
+    if _is_numeric(defaults, key):
+        return _value_of(text, default, "")
+    is_root = key in (*_SHORT, *_SHORT.values())
+    if text == "true" and takes_name(key):  # typed without a value
+        needs = "a folder or FILE.py:NAME" if is_root else "a path or a name"
+        raise ValueError(f"--{key} needs {needs}")
+    return _value_of(text, "" if is_root else default, key)
+
+
+def _value_of(text: str, default: Any, key: str) -> Any:
+    """What a word of the command line means, given the option's default and its key."""
+    is_list = isinstance(default, list) or (takes_list(key) and text.startswith("["))
+    is_quoted = not isinstance(default, str) and re.fullmatch(r"'.*'|\".*\"", text)
+    if takes_name(key) and not (is_list or is_quoted):
+        return value_of(key, text)
+    if is_list and text not in ("", "~", "null") and not text.startswith("["):
+        text = f"[{text}]"
+    retag = None
+    if takes_list(key) or "datasets" in key:
+        retag = partial(keep_as_written, option_of=lambda below: f"{key}.{below}")
+    try:
+        value = config.read_yaml(text, retag)
+    except (yaml.YAMLError, ValueError):
+        if re.fullmatch(r"\[[^{}]*\*[^{}]*\]", text) and not isinstance(default, str):
+            # Patterns, whose leading * is an alias to YAML
+            return [part.strip(" '\"") for part in text[1:-1].split(",")]
+        return text
+    if isinstance(default, str) and not isinstance(value, bool | None):
+        return text  # a name such as 2024_01 or 1e5 stays as typed
+    if "#" in text and isinstance(value, str | None) and not is_quoted:
+        return text  # a command line has no comments
+    return value

@@ -1,1 +1,0 @@
-"""A trainer's options: parsing, help, and the settings that are stored with weights."""

@@ -1,0 +1,158 @@
+"""Tracks where each parameter of a network was loaded from, and which are new and need training."""
+
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from fnmatch import fnmatchcase
+from itertools import accumulate
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from .log import Logger
+from .lora import add_lora
+from .scores import aligned
+from .weights import matches
+
+NEW = "new"
+WIDENED = "new input channels"  # the origin of a loaded tensor that has been padded with zeros
+COPY = "new, copied from another module"
+UNTRAINED = (NEW, WIDENED, COPY)
+_FACTORS = "LoRA factors"
+
+
+@dataclass
+class Origins:
+    """Records where a model's parameters come from.
+
+    sources: {parameter or module name, or "" for the whole model: where it was loaded from}.
+    Parameters that no entry covers are new.
+    trained_whole: new parameters that train in full although the layers around them are frozen.
+    """
+
+    sources: Mapping[str, object] = field(default_factory=dict)
+    trained_whole: list[str] = field(default_factory=list)
+
+    def of(self, name: str) -> str:
+        paths = reversed(["", *accumulate(name.split("."), "{}.{}".format)])  # a.b.c, a.b, a, ""
+        return str(next((self.sources[path] for path in paths if path in self.sources), NEW))
+
+
+# Stored outside the model, because the model may be pickled or be a user's own class
+_origins: WeakKeyDictionary[nn.Module, Origins] = WeakKeyDictionary()
+
+
+def origins_of(model: nn.Module) -> Origins:
+    """Returns the `Origins` of `model`, which the weight-loading code fills in."""
+    return _origins.setdefault(model, Origins())
+
+
+def new_parameters(model: nn.Module, saved: dict[str, Any]) -> list[str]:
+    """Returns the trainable parameters that the initial weights lack; [] if nothing was loaded.
+
+    For a resumed run (`saved`), returns the list of new parameters stored in its checkpoint.
+    """
+    if saved:
+        return saved["about"].get("trained_whole", [])
+    origins = origins_of(model)
+    names = [name for name, weight in model.named_parameters() if weight.requires_grad]
+    return [name for name in names if origins.sources and origins.of(name) in UNTRAINED]
+
+
+def train_whole(model: nn.Module, names: Sequence[str]) -> None:
+    """Unfreezes the newly added parameters `names`, so that they train in full.
+
+    Their names are stored in checkpoints, for resuming and for `--lora_only`.
+    """
+    origins = origins_of(model)
+    origins.trained_whole = sorted({*origins.trained_whole, *names})
+    for name in names:
+        model.get_parameter(name).requires_grad_(True)
+
+
+def start_lora(
+    model: nn.Module,
+    cfg: Any,
+    saved: dict[str, Any],
+    warn: Callable[[str], None],
+    unused: Sequence[nn.Module] = (),
+    batch_statistics: bool = False,
+) -> None:
+    """Freezes `model` and adds LoRA factors of rank `cfg.lora` to the layers `cfg.lora_layers`.
+
+    Parameters that the initial weights lack stay trainable.
+    """
+    new = new_parameters(model, saved)
+    _, *warnings = add_lora(model, cfg.lora, cfg.lora_layers, unused, batch_statistics).splitlines()
+    train_whole(model, new)
+    for line in warnings:
+        warn(line)
+
+
+@dataclass(frozen=True)
+class Parts:
+    """Groups a network's parameters into the rows of the parameter table in the log.
+
+    titles: {title: patterns for parameter name prefixes}. The first match wins, and unmatched
+    parameters are grouped by their top-level module.
+    others: {title: network} for the networks other than the model.
+    """
+
+    titles: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    others: Mapping[str, nn.Module] = field(default_factory=dict)
+
+    def title_of(self, name: str) -> str:
+        for title, patterns in {_FACTORS: ["*.lora_[AB]."], **self.titles}.items():
+            if any(fnmatchcase(name, f"{pattern}*") for pattern in patterns):
+                return title
+        return name.partition(".")[0]
+
+
+# ------------------------------------------------------------------------------ parameter table
+
+# Frozen parameters with these names affect no output. Most only exist so that published files load
+_UNUSED = ("*.lora_[AB]", "*.mask_token", "*.reference_rho", "stem_4", "context_zqr_convs")
+_UNUSED += ("cnet.down", "cnet.norm")
+
+
+def log_parameters(
+    model: nn.Module, optimizers: Sequence[Optimizer], parts: Parts, log: Logger
+) -> None:
+    """Writes the table to log.txt, and the number of trained parameters to the screen.
+
+    A part gets several rows if it has several learning rates or sources of initial weights.
+    """
+    rates: dict[Tensor, str] = {}
+    for group in (group for optimizer in optimizers for group in optimizer.param_groups):
+        trained = [weight for weight in group["params"] if weight.requires_grad]
+        rates |= dict.fromkeys(trained, f"{group['lr']:.3g}")
+
+    counts = Counter[tuple[str, str, str]]()
+    for title, network in {"": model, **parts.others}.items():
+        origins = origins_of(network)
+        for name, weight in network.named_parameters():
+            if weight not in rates and matches(name, _UNUSED):
+                continue
+            row = title or parts.title_of(name), origins.of(name), rates.get(weight, "frozen")
+            counts[row] += weight.numel()
+
+    rows = [["part", "parameters", "learning rate", "weights"]]
+    titles = [*parts.titles, *(title for title, _, _ in counts)]
+    idle = []
+    for title, origin, rate in sorted(counts, key=lambda row: titles.index(row[0])):
+        is_new = origin in UNTRAINED
+        source = origin if is_new else f"loaded from {origin}"
+        rows.append([title, f"{counts[title, origin, rate]:,}", rate, source])
+        if is_new and rate in ("frozen", "0"):
+            idle.append(title)
+    table = aligned([row[:-1] for row in rows])
+    for line, row in zip(table, rows, strict=True):
+        log.detail(f"{line}  {row[-1]}")
+    count = sum(weight.numel() for weight in rates)
+    size = f"{count / 1e6:.2f}M" if count >= 100_000 else f"{count:,}"
+    log.text(f"Model: {size} trainable parameters")
+    if idle:
+        fault = f"newly initialised weights are frozen in: {', '.join(dict.fromkeys(idle))}"
+        log.text(f"WARNING: {fault}. Unfreeze them, or start from weights that include them")

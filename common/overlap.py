@@ -1,0 +1,319 @@
+"""Finds held-out samples that are, or once were, in the training data.
+
+A sample with the same path in both is an error. One with an image of the same content gets a
+warning, as public sets have such duplicates. Only images with equal file sizes are read. A run
+lists all images that have been in its training sets, or in those of the run it started from, in
+
+    WORKSPACE/checkpoint/trained_on.json    {"images": [[size, checksum], ...]}
+
+The list is written after each start or resume. It is not part of any
+weights file. If it cannot be read or written, the run warns and continues. eval.py also checks the
+list if it is given a workspace.
+
+Limits: remote sets are compared only by path. A user's data set class is compared only with the
+current training data. Above 20,000 files, or 1 GB of validation files, the content checks are
+skipped, and the log says so.
+"""
+
+import json
+import os
+import zlib
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import cached_property
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from . import dist
+from .errors import caught
+from .files import storage
+from .files.disk import MAX_FILES, id_range, image_id, tell_once, write_whole
+from .files.outputs import Item, Outputs
+from .files.packed import packed_at
+from .threads import in_threads
+
+ImageId = tuple[int, int]  # see `image_id`
+Image = str | Path | ImageId  # a file; for a derived copy, the stored ID of its original
+Names = Collection[str] | Collection[bytes]  # the sample names of a data set
+
+
+class SampleFiles(NamedTuple):
+    """The files of one data set. There may be millions, so they are listed only on request."""
+
+    image_count: int
+    # Yields (sample as in `Opened.paths`, image). The image is None for a copy with no stored ID
+    images: Callable[[], Iterable[tuple[str, Image | None]]]
+
+
+def size_of(image: Image) -> int | None:
+    """Returns an image's file size in bytes without reading it; None if the file is missing."""
+    if isinstance(image, tuple):
+        return image[0]
+    packed, name = packed_at(image)
+    if packed:
+        found = packed.find(name)
+        return found[2] if found else None
+    try:
+        return os.stat(image).st_size
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+
+
+def id_of(image: Image, middle_only: bool = False) -> ImageId | None:
+    """Returns an image's ID, (file size, checksum), or None if the file is missing.
+
+    Unlike `image_id`, also works for an image inside a packed data set.
+    """
+    if isinstance(image, tuple):
+        return image
+    packed, name = packed_at(image)
+    if packed is None:
+        return image_id(image, middle_only) if os.path.isfile(image) else None
+    found = packed.find(name)
+    if found is None:
+        return None
+    shard, first, size = found
+    start, stop = id_range(size, "" if middle_only else name)
+    return size, zlib.crc32(packed.load(shard, first + start, first + stop))
+
+
+# ------------------------------------------------------------------------------ image ids
+# An image's ID is its file size and a checksum (`fingerprints.image_id`). The IDs are stored in an
+# ordinary file inside the copy, so they are packed with it.
+
+IDS_FILE = ".image_ids.json"
+
+
+def load_ids(copy: Path) -> Callable[[str], ImageId | None]:
+    """Returns a function that maps a sample's name to the ID of its original image, or to None.
+
+    copy: a prepared data set. Unprepared sets, and those prepared by earlier versions, have no IDs.
+    """
+    numbers = _read(copy)
+    return lambda name: divmod(numbers[name], 2**32) if name in numbers else None
+
+
+def save_ids(copy: Path, images: Iterable[tuple[str, Image | None]]) -> None:
+    """Stores the ID of each sample's original image in the data set folder `copy`.
+
+    images: (sample name, original image) pairs. Samples that are not listed keep their IDs.
+    """
+    numbers = _read(copy)
+    try:
+        for name, image in images:
+            numbers.pop(name, None)
+            if found := image and id_of(image):
+                numbers[name] = found[0] * 2**32 + found[1]
+        write_whole(copy / IDS_FILE, [json.dumps(numbers, sort_keys=True).encode()])
+    except OSError as error:
+        tell_once(f"WARNING: {copy}: cannot record which images it was made from: {error}")
+
+
+def _read(copy: Path) -> dict[str, int]:
+    """Returns {sample: image ID}. An ID is one integer, which loads much faster than a pair."""
+    if not storage.is_file(copy / IDS_FILE):
+        return {}
+    try:
+        numbers = storage.read_json(copy / IDS_FILE)
+        if not isinstance(numbers, dict) or set(map(type, numbers.values())) - {int}:
+            raise ValueError(f"{copy / IDS_FILE} is damaged")
+    except (OSError, ValueError) as error:
+        tell_once(f"WARNING: {copy}: cannot tell which images it was made from: {error}")
+        return {}
+    return numbers
+
+
+def follow_move(
+    outputs: Outputs,
+    item: Item,
+    images: Iterable[tuple[str, Image | None]],
+    stored_id: Callable[[str], ImageId | None],
+) -> None:
+    """If the input of the output files `item` has moved, updates its path in `outputs`.
+
+    The input counts as moved if its old path no longer exists, and at least one of the (sample,
+    image) pairs in `images` still has the image ID that is stored for that sample.
+    """
+    before = outputs.recorded_source(item)
+    if not before or os.path.exists(before[0]):
+        return
+    if any(image and stored_id(name) and id_of(image) == stored_id(name) for name, image in images):
+        outputs.relocate(item)
+
+
+# ------------------------------------------------------------------------------ overlap
+
+TRAINED_ON = "trained_on.json"
+HELD_OUT = "See docs/fine-tuning.md on how to hold out validation data"
+_Say = Callable[[str], None]
+_Images = list[tuple[str, Image]]  # (sample, image) pairs
+_Opened = Any  # `opened.Opened`; importing it here would be circular
+
+
+def images_of(sets: Iterable[_Opened], say: _Say) -> _Images:
+    """Returns the (sample, image) pairs of `sets`, for comparing the images by content.
+
+    Skips and logs the sets for which that is not feasible, such as large or remote ones.
+    """
+    images = []
+    for it in sets:
+        with _warning(f"list the images of {it.option}", say):
+            found, reason = _list_images(it.files) if it.files else ([], "")
+            images += found
+            if reason:
+                say(f"{it.option}: checking for overlap by path only, because {reason}")
+    return images
+
+
+def _list_images(files: SampleFiles) -> tuple[_Images, str]:
+    """Returns the images that can be compared by content, and the reason if some cannot be."""
+    if files.image_count > MAX_FILES:
+        return [], f"it has more than {MAX_FILES:,} images"
+    listed = list(files.images())
+    known = [(sample, image) for sample, image in listed if image]
+    if known and _is_remote(known[0][1]):
+        return [], "its images are remote"
+    return known, "it was prepared by an older release" if len(known) < len(listed) else ""
+
+
+class HeldOut:
+    """Checks held-out samples for overlap with training data.
+
+    kind: the word for the samples in messages, such as "validation". All ranks create this object,
+    but only rank 0 reads files.
+    """
+
+    def __init__(self, kind: str, sets: Sequence[_Opened], say: _Say) -> None:
+        self._kind = kind
+        self._sets = sets
+        self._say = say
+        self._paths = {path for it in sets for path in it.paths()}
+        self._reported: set[str] = set()
+
+    def check_training(self, paths: Iterable[str], images: _Images, is_new: bool) -> None:
+        """Refuses held-out samples among the training `paths`, and warns of equal `images`.
+
+        is_new: false if a run has already trained with this data, which then only gets a warning.
+        """
+        both = self._paths.intersection(paths)
+        if both and is_new:
+            fault = f"{len(both)} of {len(self._paths)} {self._kind} samples are also trained on"
+            option = "--val null" if self._kind == "validation" else "--val.keep off"
+            remedy = f"take them out of the training data, or pass {option}"
+            raise ValueError(f"{fault}, such as {min(both)}: {remedy}")
+        found = dict.fromkeys(both, "")
+        with _warning(f"compare the {self._kind} images with the training images", self._say):
+            alike = [(sample, image) for sample, image in images if size_of(image) in self._by_size]
+            trained = {id_of(image): sample for sample, image in alike}
+            for sample, known in self._among(trained.keys()):
+                found.setdefault(sample, f" (same image as {trained[known]})")
+        self._warn(found, "trained on", HELD_OUT)
+
+    def check_earlier(self, ids: Iterable[ImageId], when: str) -> None:
+        """Warns about held-out samples with an image among `ids`, the earlier training images.
+
+        when: completes "were trained on ..." in the warning.
+        """
+        found = {}
+        with _warning(f"compare the {self._kind} images with earlier training data", self._say):
+            found = {sample: "" for sample, _ in self._among(ids)}
+        self._warn(found, f"trained on {when}", "Hold out other samples", is_past=True)
+
+    @cached_property
+    def _by_size(self) -> dict[int | None, _Images]:
+        by_size: dict[int | None, _Images] = {}
+        for sample, image in images_of(self._sets, self._say):
+            by_size.setdefault(size_of(image), []).append((sample, image))
+        by_size.pop(None, None)
+        return by_size
+
+    def _among(self, ids: Iterable[ImageId | None]) -> Iterator[tuple[str, ImageId]]:
+        """Yields (sample, ID) for each held-out image whose ID is in `ids`."""
+        wanted = set(filter(None, ids))
+        for size in sorted({size for size, _ in wanted}):
+            for sample, image in self._by_size.get(size, ()):
+                known = id_of(image)
+                if known not in wanted and id_range(size, str(image)) != id_range(size):
+                    known = id_of(image, middle_only=True)  # 0.13 stored this ID for all formats
+                if known in wanted:
+                    yield sample, known
+
+    def _warn(self, found: dict[str, str], what: str, remedy: str, is_past: bool = False) -> None:
+        """Warns about the samples in `found`, {sample: remark}, that were not reported before."""
+        new = found.keys() - self._reported
+        if not new:
+            return
+        self._reported |= new
+        verb = "were" if is_past else "are"
+        count = f"{len(new)} of {len(self._paths)} {self._kind} samples {verb} {what}"
+        example = f"such as {min(new)}{found[min(new)]}"
+        self._say(f"WARNING: {count}, {example}, so the metrics are too optimistic. {remedy}")
+
+
+def read_trained(weights: str | Path | None, say: _Say) -> set[ImageId]:
+    """Returns the IDs of the training images of the run that `weights` belong to.
+
+    The set is empty for weights outside a run's folder, and for runs of version 0.12 or earlier.
+    """
+    ids = set()
+    with _warning(f"read the list of the images that {weights} was trained on", say):
+        if path := _find_list(weights):
+            stored = json.loads(path.read_bytes())
+            ids = {(size, checksum) for size, checksum in stored["images"]}
+    return ids
+
+
+def write_trained(folder: Path, earlier: set[ImageId], images: _Images, say: _Say) -> None:
+    """Writes trained_on.json in `folder`, with the image IDs in `earlier` and those of `images`."""
+    with _warning(f"write {folder / TRAINED_ON}, the list of the training images", say):
+        # The next save waits for this, and a mounted bucket takes 30 ms for each file
+        ids = earlier.union(filter(None, in_threads(id_of, (image for _, image in images), 32)))
+        if ids:
+            folder.mkdir(exist_ok=True)
+            write_whole(folder / TRAINED_ON, [json.dumps({"images": sorted(ids)}).encode()])
+
+
+def warn_if_trained(weights: str | Path | None, sets: Callable[[], Sequence[_Opened]]) -> None:
+    """For eval.py: warns about evaluation samples in the training data of the run of `weights`.
+
+    sets(): returns the evaluation sets. It is called only if the weights' run has a list of its
+    training images. All ranks must call this function.
+    """
+    ids = read_trained(weights, print) if dist.is_main() else set()
+    if not dist.gather(bool(ids))[0]:
+        return
+    with _warning("compare the evaluation samples with the training data", print):
+        held_out = HeldOut("evaluation", sets(), print)
+        if dist.is_main():
+            held_out.check_earlier(ids, f"in {weights}")
+
+
+def _find_list(weights: str | Path | None) -> Path | None:
+    """Returns the path of the trained_on.json of the run that `weights` belong to, or None.
+
+    weights: a run's folder, RUN:STEP, or a weights file or pipeline/ folder inside the run.
+    """
+    if not weights:
+        return None
+    folder, _, step = str(weights).rpartition(":")
+    path = Path(folder if step.isdigit() and Path(folder).is_dir() else weights)
+    if path.is_file():
+        places = [path.parent]
+    else:
+        run = path.parent if path.name == "pipeline" else path
+        places = [run / "checkpoint", run]
+    return next(filter(Path.is_file, (place / TRAINED_ON for place in places)), None)
+
+
+def _is_remote(image: Image) -> bool:
+    packed = None if isinstance(image, tuple) else packed_at(image)[0]
+    return bool(packed and packed.is_remote)
+
+
+@contextmanager
+def _warning(task: str, say: _Say) -> Iterator[None]:
+    """Turns any exception in the block into a warning, since a user's reader may raise anything."""
+    try:
+        yield
+    except Exception as error:
+        say(f"WARNING: could not {task}: {type(error).__name__}: {caught(error)}")

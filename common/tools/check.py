@@ -1,0 +1,218 @@
+"""Code shared by the five `tools/data.py check` commands.
+
+Examines every scene on all cores, and writes the bad ones to a list that training can exclude. The
+rule for stopping a run is in verdict.py.
+"""
+
+import argparse
+import json
+import os
+from argparse import Namespace
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import ExitStack, contextmanager
+from itertools import chain
+from multiprocessing import get_context
+from pathlib import Path
+from typing import NamedTuple, TypeVar
+
+import cv2
+
+from .. import config, verdict
+from ..bars import progress_bar
+from ..errors import caught, plural
+from ..files.outputs import Item, Outputs, check_file
+from ..files.tables import names_as_text
+from ..system import CAN_FORK
+from ..verdict import Examine, Finding
+
+SCENES = 12  # number of scenes sampled without --all
+
+T = TypeVar("T")
+
+_examine: Callable[[list[int]], list]  # set in each worker process by `start_worker`
+
+
+class Scope(NamedTuple):
+    """The options of `check`: which scenes to examine, and where to list the bad ones."""
+
+    all: bool = False  # every scene, not a sample
+    workers: int | None = None  # None: one for each core
+    exclude: Path | None = None
+
+
+SAMPLE = Scope()
+ALL = Scope(all=True)
+
+
+def add_options(command: argparse.ArgumentParser, key: str, is_all: bool = False) -> None:
+    """Adds --all, --exclude and --workers to the `check` subcommand.
+
+    key: the config key that takes the exclusion list. is_all: make --all the default.
+    """
+    add = command.add_argument
+    words = "check labels against images in every scene" + (" (the default)" if is_all else "")
+    add("--all", action="store_true", default=is_all, help=words)
+    words = f"write the names of bad scenes to FILE, for `{key}` in training; implies --all"
+    add("--exclude", type=Path, metavar="FILE", help=words)
+    words = "number of worker processes (Linux only); default: all cores"
+    add("--workers", type=config.number(int, 1), help=words)
+
+
+def scope_of(args: argparse.Namespace) -> Scope:
+    return Scope(args.all or bool(args.exclude), args.workers, args.exclude)
+
+
+def examine(
+    count: int, some: Examine, scope: Scope, run: int = 1, together: int = 1
+) -> dict[int, Finding]:
+    """Checks all `count` scenes if `scope.all`, or else a sample. Returns {index: finding}.
+
+    some(indices): checks those scenes and returns their findings.
+    run: the number of consecutive scenes per random draw, when sampling.
+    together: the number of scenes per call of `some`, when checking all.
+    """
+    if not scope.all:
+        return verdict.sample(count, some, SCENES, run)
+    return collect(_map(some, count, together, scope), count)
+
+
+def read_all(
+    count: int, read: Callable[[int], T | None], scope: Scope, unit: str
+) -> tuple[list[T], dict[int, str]]:
+    """Calls read(index) for all `count` scenes, using the workers of `scope`.
+
+    Returns the results that are not None, in order, and {index: error message} for the scenes that
+    raised OSError or ValueError.
+    """
+
+    def attempt(item: int) -> tuple[T | None, str | None]:
+        try:
+            return read(item), None
+        except (OSError, ValueError) as error:
+            return None, caught(error)
+
+    together = min(max(count // (4 * (scope.workers or cores())), 1), 64)
+    some = lambda items: list(map(attempt, items))
+    outcomes = chain.from_iterable(_map(some, count, together, scope))
+    results, unusable = [], {}
+    for item, (result, error) in enumerate(progress_bar(outcomes, "check", count, unit=unit)):
+        if error is not None:
+            unusable[item] = error
+        elif result is not None:
+            results.append(result)
+    return results, unusable
+
+
+def _map(
+    some: Callable[[list[int]], list[T]], count: int, together: int, scope: Scope
+) -> Iterator[list[T]]:
+    parts = [list(range(at, min(at + together, count))) for at in range(0, count, together)]
+    workers = min(scope.workers or cores(), len(parts))
+    if workers <= 1 or not CAN_FORK:
+        yield from map(some, parts)
+        return
+    # Forked workers inherit the function and its data set, so neither has to be pickled
+    with ProcessPoolExecutor(workers, get_context("fork"), start_worker, (some,)) as pool:
+        yield from pool.map(work, parts)
+
+
+def cores() -> int:
+    """The number of cores that this process may use."""
+    if hasattr(os, "sched_getaffinity"):
+        return len(os.sched_getaffinity(0))
+    return os.cpu_count() or 1
+
+
+def start_worker(some: Callable[[list[int]], list]) -> None:
+    global _examine
+    _examine = some
+    cv2.setNumThreads(0)
+
+
+def work(items: list[int]) -> list:
+    return _examine(items)
+
+
+def collect(parts: Iterable[list[Finding]], count: int) -> dict[int, Finding]:
+    findings: list[Finding] = []
+    with progress_bar(None, "compare", count, unit="scene") as bar:
+        for part in parts:
+            findings += part
+            bar.update(len(part))
+    return dict(enumerate(findings))
+
+
+def report(
+    findings: dict[int, Finding],
+    unusable: dict[int, str],
+    scope: Scope,
+    name_of: Callable[[int], str],
+    as_json: bool = False,
+) -> list[str]:
+    """Returns a line for each bad scene, and writes their names to `scope.exclude` if it is set.
+
+    unusable: {index: why the scene cannot be trained on}. A line tells the user to change a setting
+    only if the fault is proven for the whole set.
+    """
+    for line in verdict.failures(it for item, it in findings.items() if item not in unusable):
+        print(line)
+    proven = {finding.name for finding in verdict.proof(findings.values())}
+    lines = dict(unusable)
+    for item, finding in findings.items():
+        if finding.fault:
+            lines[item] = f"{finding.name}: {finding.describe(order=finding.name in proven)}"
+    if scope.exclude:
+        write_names(scope.exclude, [name_of(item) for item in sorted(lines)], as_json)
+    return [lines[item] for item in sorted(lines)]
+
+
+def write_names(path: Path, names: list[str], as_json: bool) -> None:
+    """Write the names of bad scenes, one a line or as a JSON list."""
+    text = json.dumps(names) if as_json else names_as_text(path, names)
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(text, encoding="utf-8")
+    print(f"{path}: {plural(len(names), 'name')} to exclude")
+
+
+# ------------------------------------------------------------------------------ check files
+
+
+@contextmanager
+def writing(args: Namespace) -> Iterator[None]:
+    """Context manager for writing the --out image and the --exclude list.
+
+    Raises on entry if either would overwrite a file that this command did not write. Afterwards,
+    marks both as its outputs, so that a rerun may replace them. Exception: an image outside the
+    data set is not marked, and may replace any file except a checkpoint.
+    """
+    image = Path(args.out)
+    files = []
+    if Path(args.root).resolve() in image.resolve().parents:
+        outputs = Outputs(image.parent, "check", [args.root], args.overwrite, "name for --out")
+        default = [image.name] if image.name == "check.png" else []
+        files.append((outputs, Item(image.name, [image.name], unrecorded=lambda: default)))
+    else:
+        check_file(image, [])
+    if args.exclude:
+        files.append(list_output(args.exclude, "check", args.root, args.overwrite))
+    for outputs, item in files:
+        outputs.check([item])
+    with ExitStack() as stack:
+        for outputs, item in files:
+            stack.enter_context(outputs.writing(item, keep=True))
+        yield
+
+
+def list_output(path: Path, command: str, root: str, overwrite: bool) -> tuple[Outputs, Item]:
+    """Returns the `Outputs` and `Item` that guard `path`, a list of scenes to exclude.
+
+    Users edit such lists. Without `overwrite`, an existing list is therefore replaced only if it is
+    empty, or unchanged since the command wrote it.
+    """
+
+    def unrecorded() -> list[str]:
+        return [path.name] if path.read_bytes().strip() in (b"", b"[]") else []
+
+    outputs = Outputs(path.parent, command, [root], overwrite, "name for --exclude")
+    return outputs, Item(path.name, [path.name], unrecorded=unrecorded)
