@@ -207,8 +207,6 @@ def a_type(value: object) -> str:
 
 # ------------------------------------------------------------------------------ faults
 
-_LISTED = 5  # faults in a one-line error
-
 
 @contextmanager
 def noting(faults: list[str], name: str = "", remedy: str = "") -> Iterator[None]:
@@ -229,15 +227,29 @@ def noting(faults: list[str], name: str = "", remedy: str = "") -> Iterator[None
         faults.append(f"{name}: {reason}" if name else reason)
 
 
+@contextmanager
+def skipping(faults: list[str], name: str = "") -> Iterator[None]:
+    """`noting` for a part of a result or of an index, such as a frame. An I/O error is raised,
+    because leaving the part out would store it as a fact about the data.
+    """
+    try:
+        yield
+    except (OSError, ValueError) as error:
+        if is_full(error) or is_io_error(error):
+            raise
+        faults.append(f"{name}: {caught(error)}" if name else caught(error))
+
+
 def in_one_line(faults: Sequence[str]) -> str:
     """Joins the first five error messages into one line, and prints the rest, one per line."""
-    for fault in faults[_LISTED:]:
+    for fault in faults[5:]:
         print(fault)
-    more = f"; and {len(faults) - _LISTED} more, listed above" if len(faults) > _LISTED else ""
-    return "; ".join(faults[:_LISTED]) + more
+    more = f"; and {len(faults) - 5} more, listed above" if faults[5:] else ""
+    return "; ".join(faults[:5]) + more
 
 
-def some_of(names: list[str]) -> str:
+def some_of(names: Sequence[str]) -> str:
+    """Lists up to five names, and counts the others."""
     more = f" and {len(names) - 5} more" if len(names) > 5 else ""
     return ", ".join(names[:5]) + more
 
@@ -248,11 +260,8 @@ EXHAUSTED = ("allocate memory", "not enough memory", "backend out of memory", "I
 
 def is_exhausted(error: Exception) -> bool:
     """Whether `error` is an out-of-memory error. Each library raises a different type."""
-    import torch
-
-    if isinstance(error, MemoryError | torch.OutOfMemoryError):
-        return True
-    return any(words in str(error) for words in EXHAUSTED)
+    is_named = type(error).__name__ == "OutOfMemoryError"  # PyTorch's, which is slow to import
+    return is_named or isinstance(error, MemoryError) or any(it in str(error) for it in EXHAUSTED)
 
 
 _IO_ERRORS = (errno.EIO, errno.ESTALE, errno.ETIMEDOUT, errno.ENOTCONN)

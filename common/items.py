@@ -11,7 +11,6 @@ import torch
 from numpy.typing import DTypeLike
 from PIL import Image
 
-from .data import Loose
 from .errors import a_type
 
 Shape = tuple[int | str, ...]  # a name, such as "H", is a size on which all keys must agree

@@ -27,8 +27,7 @@ from typing import Any, NamedTuple
 from . import dist
 from .errors import caught
 from .files import storage
-from .files.disk import MAX_FILES, id_range, image_id, tell_once, write_whole
-from .files.outputs import Item, Outputs
+from .files.disk import id_range, image_id, tell_once, write_whole
 from .files.packed import packed_at
 from .threads import in_threads
 
@@ -123,26 +122,9 @@ def _read(copy: Path) -> dict[str, int]:
     return numbers
 
 
-def follow_move(
-    outputs: Outputs,
-    item: Item,
-    images: Iterable[tuple[str, Image | None]],
-    stored_id: Callable[[str], ImageId | None],
-) -> None:
-    """If the input of the output files `item` has moved, updates its path in `outputs`.
-
-    The input counts as moved if its old path no longer exists, and at least one of the (sample,
-    image) pairs in `images` still has the image ID that is stored for that sample.
-    """
-    before = outputs.recorded_source(item)
-    if not before or os.path.exists(before[0]):
-        return
-    if any(image and stored_id(name) and id_of(image) == stored_id(name) for name, image in images):
-        outputs.relocate(item)
-
-
 # ------------------------------------------------------------------------------ overlap
 
+MAX_FILES = 20_000  # of a set whose images are compared by content
 TRAINED_ON = "trained_on.json"
 HELD_OUT = "See docs/fine-tuning.md on how to hold out validation data"
 _Say = Callable[[str], None]

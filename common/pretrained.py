@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from . import hub, lora
-from .tensors import load_safetensors, read_metadata
+from .tensors import load_safetensors
 
 ENCODER = "facebook/dinov2-small"  # DINOv2 ViT-S: 22 M parameters, 88 MB, Apache-2.0
 
@@ -39,7 +39,10 @@ ENCODER_NAMES = {
 
 
 def _encoder_file() -> Path:
-    return hub.download(ENCODER, by_path=False)  # no option takes the encoder's path
+    try:
+        return hub.download(ENCODER, by_path=False)  # no option takes the encoder's path
+    except FileNotFoundError as error:
+        raise FileNotFoundError(f"{error}. The weights `small` need no download") from None
 
 
 @lru_cache(maxsize=1)
@@ -90,24 +93,6 @@ def without_encoder(weights: dict[str, Tensor], prefix: str) -> dict[str, Tensor
         elif not torch.equal(published, value):
             trained |= lora.factors(name, value - published) or {name: value}
     return trained
-
-
-def included(folder: Path) -> str:
-    """Returns the default model: `base`, or `small` if `base` or its encoder is unavailable."""
-    path = folder / "base.safetensors"
-    if not path.is_file():
-        return "small"
-    if "encoder" in read_metadata(path):
-        try:
-            _encoder_file()
-        except OSError as error:
-            reason = str(error).splitlines()[0]
-            print(
-                f"the included small network, because {ENCODER} is unavailable: {reason}",
-                flush=True,
-            )
-            return "small"
-    return "base"
 
 
 def fitting(model: nn.Module, weights: dict[str, Tensor], origin: object) -> dict[str, object]:

@@ -134,7 +134,7 @@ def _card_header(path: Path) -> dict | None:
     if not os.path.lexists(path):
         return None
     try:
-        text = decode_text(path.read_bytes(), path)
+        text = decode_text(path.read_bytes())
         if not text.lstrip().startswith("---"):
             return None
         header = _HEADER.match(text)
@@ -148,7 +148,7 @@ def text_in(folder: Path, linked: str = "") -> str:
     """Returns the joined text of the licence files in `folder`. linked: an extra file's name."""
     is_licence = lambda path: _FILES.fullmatch(path.name) or path == folder / linked
     files = [path for path in sorted(folder.glob("*")) if is_licence(path) and path.is_file()]
-    return "\n".join(decode_text(path.read_bytes(), path) for path in files)
+    return "\n".join(decode_text(path.read_bytes()) for path in files)
 
 
 def _their_text(folder: Path, linked: str = "") -> str:
@@ -313,19 +313,15 @@ def _unique(origins: Sequence[Origin]) -> list[Origin]:
 # ------------------------------------------------------------------------------ origins
 
 
-def _trace(name: str, locate: _Locate, before: float = math.inf) -> list[Origin]:
-    """Returns the name and licence of the weights `name`, then of each ancestor. Downloads nothing.
-
-    before: the time by which the weights existed. A file modified at or after it has been replaced
-    since, and its origin counts as unknown.
-    """
+def _trace(name: str, locate: _Locate) -> list[Origin]:
+    """Returns the name and licence of the weights `name`, then their stored origins."""
     try:
-        return _look_up(locate(name), locate, before)
+        return _look_up(locate(name), locate)
     except (OSError, ValueError):  # such as another user's folder, which an old run started from
         return [_UNTRACED]
 
 
-def _look_up(source: str | Path, locate: _Locate, before: float) -> list[Origin]:
+def _look_up(source: str | Path, locate: _Locate) -> list[Origin]:
     file = _file_of(source)
     if included := _included(file or Path(source), locate):
         return included
@@ -333,7 +329,7 @@ def _look_up(source: str | Path, locate: _Locate, before: float) -> list[Origin]
     repo = _repo_of(source, file)
     if repo and (known := published(repo)):
         return [known | _text_for(file)]
-    if file is None or file.stat().st_mtime >= before:
+    if file is None:
         return [_UNTRACED]
     own = {"name": repo, "repo": repo} if repo else dict(_LOCAL)
     folder = _folder_of(file)
@@ -342,7 +338,7 @@ def _look_up(source: str | Path, locate: _Locate, before: float) -> list[Origin]
         own |= of_folder(folder)
 
     about = _about(file)
-    if earlier := _stored(about).get("origins") or _of_unrecorded_run(file, about, locate):
+    if earlier := _stored(about).get("origins"):
         own |= of_card(folder / "README.md")  # for any file name: a card only adds terms
         if repo and "license" not in own:
             own |= {"license": UNKNOWN, "remark": "Its card was not downloaded, and may add terms."}
@@ -413,43 +409,6 @@ def _included(path: Path, locate: _Locate) -> list[Origin]:
         own = {"name": f"the included `{name}` model", "license": "mit"}
         return [own, *filter(None, [published(encoder)])]
     return []
-
-
-def _of_unrecorded_run(file: Path, about: dict[str, Any], locate: _Locate) -> list[Origin]:
-    """Returns the ancestors of weights from plain.py or from version 0.11 or earlier.
-
-    These runs store no provenance, only the names of their initial weights. If a named file is
-    newer than `file`, it has been replaced since, and its origin counts as unknown.
-    """
-    recipe = about.get("recipe")
-    if isinstance(recipe, dict):
-        names = [recipe.get(key) for key in ("init", "resnet18", "cnn_checkpoint")]
-    else:
-        given = _given_weights(file)
-        names = [given.get("checkpoint") or given.get("parts.unet"), given.get("init")]
-        names = names[:1] if "checkpoint" in given else names
-    origins = []
-    for name in map(str, filter(None, names)):
-        origins += _trace(name, locate, before=file.stat().st_mtime)
-    return _unique(origins)
-
-
-def _given_weights(file: Path) -> dict[str, Any]:
-    """Returns {option: value} of the options that selected a run's initial weights, such as `init`.
-
-    file: a weights file in the run's checkpoint/ or pipeline/ folder. Returns {} for other files.
-    """
-    folder = file.parent
-    if folder.match("pipeline/unet"):
-        folder = folder.parent.with_name("checkpoint")
-    elif not re.fullmatch(r"(\d{8}(_ema)?|best|start)\.pt", file.name):
-        return {}
-    newest = max(folder.glob("*_optimizer.pt"), default=None)
-    saved = _about(newest) if newest else {}
-    if "run" in saved:  # it has been resumed since
-        return {"init": saved["run"]["options"].get("init")}
-    weights = saved.get("record", {}).get("weights", {})
-    return {option: value for option, (value, _) in weights.items()}
 
 
 # ------------------------------------------------------------------------------ files

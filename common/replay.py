@@ -12,19 +12,16 @@ is active.
 import hashlib
 import json
 import re
-import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from importlib import import_module, util
-from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 from . import data, dist
-from .files.disk import home, write_whole
+from .files.disk import home, locking, write_whole
 from .log import Logger
-from .system import lock_file
 
 # The package next to common/: `synth` in a checkout, `trainers3d.synth` when installed
 SYNTH = __name__.removesuffix("common.replay") + "synth"
@@ -185,26 +182,7 @@ def _generate(folder: Path, log: Logger, system: str, options: str) -> None:
         return
     say = log.text if dist.is_main() else log.warn
     say(f"Generating replay scenes (first run only; skip: {_WITHOUT})")
-    with _locked(folder, say):
+    with locking(folder.with_name(f".{folder.name}.lock"), wait=True):  # another run may generate
         if not done.exists():
             import_module(f"{SYNTH}.__main__").main([system, str(folder), *options.split()])
             done.touch()
-
-
-@contextmanager
-def _locked(folder: Path, say: Callable[[str], None]) -> Iterator[None]:
-    """Holds an inter-process lock on `folder`. The lock is released if the process dies."""
-    folder.parent.mkdir(parents=True, exist_ok=True)
-    with open(folder.with_name(f".{folder.name}.lock"), "a", encoding="utf-8") as file:
-        for attempt in count():
-            try:
-                lock_file(file)
-                break
-            except (BlockingIOError, PermissionError):
-                if attempt == 0:
-                    say("waiting for another run to finish generating the scenes")
-                time.sleep(0.2)
-            except OSError as error:  # no locks on this file system; scenes are written atomically
-                say(f"WARNING: {folder} is not locked: {error}")
-                break
-        yield

@@ -19,9 +19,8 @@ from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
-from . import config, dist, overlap, user_code
+from . import config, dist, overlap, system
 from .data import blank_warning, with_blanks
-from .files import copies
 from .items import Form, Loose, visit
 from .log import Logger
 from .overlap import Image, Names, SampleFiles
@@ -307,8 +306,6 @@ class RunData:
             if extra:
                 log.text(f"{source} has the extra keys {', '.join(extra)}")
             log.early_lines += source.warnings  # already printed, so they go only to log.txt
-        log.early_lines += copies.printed
-        copies.printed.clear()
         for it in self.validated:
             log.text(self._describe_scored(it))
         self._say = log.text
@@ -358,7 +355,7 @@ class RunData:
         repeats = {source.path: RepeatCheck(source, log) for source in _classes_of(self.opened)}
         for source in _classes_of(self.trained):
             self._repeats.append(repeats[source.path])
-            if self.cfg.workers and user_code.is_built_by_each_worker(source.file):
+            if self.cfg.workers and system.CAN_FORK and source.code.handles:
                 log.text(f"{source} keeps files or threads open: each worker builds its own copy")
         if dist.is_main():  # over time, rank 0's samples cover all of the training data
             trained = [(it.user_set, it.names()) for it in self.trained if it.user_set]

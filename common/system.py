@@ -20,15 +20,11 @@ import warnings
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path, PurePath
-from typing import IO
 
 try:
-    import fcntl
     import resource
 except ImportError:  # Windows
-    fcntl = resource = None
-if sys.platform == "win32":
-    import msvcrt
+    resource = None
 
 IS_WINDOWS = sys.platform == "win32"
 IS_NATIVE_LINUX = sys.platform == "linux" and "microsoft" not in platform.release().lower()
@@ -85,29 +81,6 @@ def sync_folder(folder: Path) -> None:
         os.fsync(descriptor)
     finally:
         os.close(descriptor)
-
-
-def lock_file(file: IO[str]) -> None:
-    """Locks an open file until it is closed or the process ends.
-
-    Raises BlockingIOError or PermissionError if another process holds the lock.
-    """
-    if sys.platform == "win32":
-        # Lock a byte far past the content, so that other processes can still read the file
-        os.lseek(file.fileno(), 2**20, os.SEEK_SET)
-        msvcrt.locking(file.fileno(), msvcrt.LK_NBLCK, 1)
-    elif fcntl:
-        fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    else:
-        raise OSError("this Python has no fcntl")
-
-
-def remove_and_close(path: Path, file: IO[str]) -> None:
-    """Deletes a locked file before releasing the lock. On Windows, it has to be closed first."""
-    with file:
-        if sys.platform == "win32":
-            file.close()
-        path.unlink()
 
 
 def user() -> str:

@@ -1,4 +1,4 @@
-"""Tensor file I/O, memory-mapped where possible (see the torch-free mapping.py)."""
+"""Files of tensors, memory-mapped where possible. None of them can run code."""
 
 import argparse
 import codecs
@@ -15,8 +15,7 @@ import torch
 from torch import Tensor
 
 from . import system
-from .files.disk import blame, mapped_or_read
-from .files.outputs import replacing
+from .files.disk import blame, mapped_or_read, replacing
 from .system import is_older
 
 

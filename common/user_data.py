@@ -9,12 +9,12 @@ If you have your own `common`, import it relatively.
 
 Randomness: train.py seeds the global generators of `random`, NumPy and PyTorch for each sample, so
 an item's random choices differ each time it is sampled, and a run still resumes exactly. In
-validation, evaluation and your own loop, an item is the same every time. A class with its own
-generator triggers a warning. For workers, see user_code.py.
+validation, evaluation and your own loop, an item is the same every time. A generator of the class's
+own is not seeded, and triggers a warning. For workers, see user_code.py.
 
-Checks: four items are compared between ranks and workers, and any difference triggers a warning. So
-does a training item with the same image or `path` as an item of the validation class. That check
-covers up to 256 validation items, or as many as can be read in 5 s.
+Checks: a run is refused if one of four items differs between ranks or workers. A training item with
+the same image or `path` as an item of the validation class triggers a warning. That check covers up
+to 256 validation items, or as many as can be read in 5 s.
 
 Items: fx must be positive, and the field of view at most 170 degrees. A few image values outside
 0..255, as bicubic resizing leaves them, are clipped. An extra key must not have a name that the
@@ -26,12 +26,12 @@ import mmap
 import os
 import time
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from inspect import isclass, isfunction, signature
 from itertools import islice
 from pathlib import Path, PurePath
-from typing import Any, NamedTuple, TypeVar, overload
+from typing import Any, TypeVar, overload
 
 import numpy as np
 from torch.utils.data import IterableDataset
@@ -75,8 +75,8 @@ class Numbers(Sequence[str]):
 class UserSet:
     """Reads the items of a user's data set FILE.py:NAME.
 
-    It holds none of the user's objects, so it can be forked and pickled. Every error is raised as a
-    one-line ValueError or OSError that names the class.
+    It can be forked and pickled. Every error is raised as a one-line ValueError or OSError that
+    names the class.
     """
 
     def __init__(self, path: str | Path) -> None:
@@ -89,8 +89,7 @@ class UserSet:
         self.file = Path(found["file"]).expanduser().resolve()
         if not self.file.is_file():
             raise FileNotFoundError(f"{path}: no such file: correct the path before the colon")
-        user_code.open_file(self.file)
-        self._key = user_code.new_key(self.file, self.name, self)
+        self.code = user_code.open_file(self.file)
         self._count = self._build()[1]
         self.names = Numbers(self._count)
         self.further: dict[str, Form] = {}  # the extra keys that `probe` has seen
@@ -105,10 +104,6 @@ class UserSet:
 
     def __str__(self) -> str:
         return self.path
-
-    def __setstate__(self, state: dict[str, Any]) -> None:  # in a spawned worker
-        vars(self).update(state)
-        user_code.open_file(self.file)
 
     def where(self, index: int) -> str:
         """Returns the item's name for messages and the log: FILE.py:NAME[index]."""
@@ -145,7 +140,7 @@ class UserSet:
 
         Returns [item] for a dict, or up to `frames` evenly spaced frames for a sequence.
         """
-        user_code.built_of(self.file).pop(f"{self._key}[]", None)
+        self.code.last = None, None
         try:
             with self._reading(index) as raw:
                 count = len(raw) if _is_sequence(raw) else None
@@ -159,12 +154,11 @@ class UserSet:
     def probed_indices(self) -> list[int]:
         return _spread(len(self), _PROBED)
 
-    def probe(self, read: Callable[[int], T], keys: Collection[str] = ()) -> list[T]:
+    def probe(self, read: Callable[[int], T]) -> list[T]:
         """Calls `read` on a few evenly spaced items, so that mistakes show before the first step.
 
         Returns the results. A malformed item raises `Mistake`. Unreadable items are skipped, since
         training replaces them, but if all items fail the first error is raised.
-        keys: warn if an item seems to have one of these keys under another name (vocabulary.py).
         """
         results = []
         errors = []
@@ -188,7 +182,7 @@ class UserSet:
         for item in probed:
             self.understood |= item.understood
             self.added |= item.added
-            for text in [*item.warnings, *misnamed_keys(item, keys)]:
+            for text in item.warnings:
                 self.warn(text)
         return results
 
@@ -204,22 +198,21 @@ class UserSet:
     def _reading(self, index: int) -> Iterator[Any]:
         """Yields the user's `dataset[index]`.
 
-        The `with` block runs as user code (`user_code.running`), since the item may load lazily.
+        The `with` block runs as user code (`UserFile.running`), since the item may load lazily.
         """
         dataset, count = self._build()
         if count != self._count:
             fault = f"has {count} items now, and had {self._count} when it was opened"
             raise ValueError(f"{self} {fault}: it must be the same every time it is built")
         seed = items.seed_for(int(index))
-        with user_code.running(self.file, self.where(index), seed):
+        with self.code.running(self.where(index), seed):
             # Cache the last sequence, whose frames are requested one by one. An error drops it
-            built = user_code.built_of(self.file)
-            last, raw = built.pop(f"{self._key}[]", (None, None))
-            if last != (index, seed):
+            (last, raw), self.code.last = self.code.last, (None, None)
+            if last != (self.name, index, seed):
                 raw = dataset[int(index)]
             yield raw
             if _is_sequence(raw):
-                built[f"{self._key}[]"] = (index, seed), raw
+                self.code.last = (self.name, index, seed), raw
 
     def _as_item(self, values: Any, where: str) -> Item:
         if not isinstance(values, dict):
@@ -238,16 +231,13 @@ class UserSet:
 
     def _build(self) -> tuple[Any, int]:
         """The user's data set in this process, and its length."""
-        builder = object.__new__(UserSet)  # not `self`, which must be freed to release the data set
-        vars(builder).update(path=self.path, file=self.file, name=self.name)
-        return user_code.build(self.file, self._key, builder._create)
+        return self.code.built(self.name, self._create)
 
     def _create(self) -> tuple[Any, int]:
         dataset = self._find()
-        user_code.rewind(self.file, self.name)
         if isclass(dataset) or (callable(dataset) and not hasattr(dataset, "__getitem__")):
             try:
-                with user_code.running(self.file, f"{self}()", 0):
+                with self.code.running(f"{self}()", 0):
                     dataset = dataset()
             except ValueError as error:
                 needed = ", ".join(f"{name}=..." for name in _required_arguments(dataset))
@@ -266,8 +256,8 @@ class UserSet:
         return f"add `def my_set(): return {call}` to the file, and use {path}my_set"
 
     def _find(self) -> Any:
-        with user_code.running(self.file, self.path, 0):
-            module = user_code.module_of(self.file)
+        with self.code.running(self.path, 0):
+            module = self.code.module()
         if hasattr(module, self.name):
             return getattr(module, self.name)
         if "(" in self.name:
@@ -290,7 +280,7 @@ class UserSet:
         if isinstance(dataset, Mapping) and 0 not in dataset:  # such as a DatasetDict
             keys = ", ".join(map(repr, list(dataset)[:5]))
             raise Mistake(f"{self} returns {kind} with the keys {keys}, expected {_MAP_STYLE}")
-        with user_code.running(self.file, f"len({self})", 0):
+        with self.code.running(f"len({self})", 0):
             count = len(dataset)
         if count == 0:
             raise Mistake(f"{self} has length 0, expected at least one item")
@@ -325,23 +315,17 @@ def _values_of(raw: Any) -> Any:
     return {str(key): Item.loaded(value) for key, value in raw.items()}
 
 
-# ------------------------------------------------------------------------------ user checks
-# Warns about items that differ between reads, ranks or workers, and about validation items that are
-# also in the training data.
+# ------------------------------------------------------------------------------ checks
 
 _IMAGES = ("image", "left_image", "video", "color")
 _HELD_OUT_ITEMS = 256  # maximum validation items per class to look for in the training data
 _TRAINED_ITEMS = 32  # maximum training items per class to check before the first step
 _FRAMES = 8  # frames to read per sequence
 _SECONDS = 5  # time limit for reading the items of one class
-_SEED_IT = "sort its file list and seed its split"
+_SEED_IT = "so held-out items may leak into training: sort its file list and seed its split"
+_Fingerprints = dict[int, str]  # {index: a digest of the item's arrays}
 
 Used = tuple[UserSet, Names]  # a class and the names of its items in use, which start with an index
-
-
-class _Fingerprint(NamedTuple):
-    name: str  # the last component of the item's `path`, since folders may differ between nodes
-    digest: str  # digest of all the item's arrays; "" if they differ between reads
 
 
 class _Warning:
@@ -363,70 +347,54 @@ class _Warning:
             say(f"WARNING: {text}")
 
 
-# ------------------------------------------------------------------------------ repeatability
-
-
 class RepeatCheck:
-    """Warns if a few samples of a user's data set differ between reads, ranks or workers.
-
-    All ranks must create this object.
+    """Refuses a user's data set if a few of its items differ between ranks or workers, although two
+    reads agree. All ranks must create this object.
     """
 
     def __init__(self, source: UserSet, log: Logger) -> None:
         self.source = source
         self._process = os.getpid()
-        self._warning = _Warning(log)
         self._expected = _fingerprints(source)
-        again = _fingerprints(source)
-        where = self._first_difference(again)
-        if where:
-            log.text(
-                f"WARNING: {where} differs between two reads with the same seed, so the run will "
-                "not resume exactly: use the global generators of random, np.random or torch, not "
-                "the class's own generator or state"
-            )
-            same = {i: it for i, it in self._expected.items() if it.name == again.get(i, it).name}
-            self._expected = {i: it._replace(digest="") for i, it in same.items()}
-        for rank, found in enumerate(dist.gather(self._expected)):
-            where = self._first_difference(found)
-            if where:
-                log.text(f"WARNING: {self._describe(where, f'ranks 0 and {rank}')}")
-                break
+        if where := self._first_difference(_fingerprints(source)):
+            fault = f"{where} differs between two reads with the same seed"
+            effect = "so the run will not resume exactly, and all workers draw the same numbers"
+            remedy = "use the global generators of random, np.random or torch, not the class's own"
+            log.text(f"WARNING: {fault}, {effect}: {remedy}")
+            self._expected = {}
+        first, *others = dist.gather(self._expected)
+        for rank, found in enumerate(others, 1):
+            where = _first_difference(source, first, found)
+            if where and all(dist.gather(self._is_steady())):
+                raise ValueError(f"{where} differs between ranks 0 and {rank}, {_SEED_IT}")
 
     def check_worker(self) -> None:
-        """Warns if this worker's samples differ from those of the main process.
-
-        Call this before every sample. It compares only once in each new process.
-        """
+        """Call this before every sample. It compares once in each new process."""
         if self._process == os.getpid():
             return
-        self._process = os.getpid()
-        # Discard a worker's first read, because some classes seed the generators during it
-        self.source.peek(0)
+        self.source.peek(0)  # some classes seed the generators during a worker's first read
         where = self._first_difference(_fingerprints(self.source))
-        if where:
-            self._warning.give(self._describe(where, "the main process and a data worker"))
+        if where and self._is_steady():
+            raise dist.Failure(f"{where} differs between the trainer and a worker, {_SEED_IT}")
+        self._process = os.getpid()
 
-    def _first_difference(self, found: dict[int, _Fingerprint]) -> str:
-        for index in sorted(found.keys() & self._expected.keys()):
-            one, other = self._expected[index], found[index]
-            has_digests = one.digest and other.digest
-            if one.digest != other.digest if has_digests else one.name != other.name:
-                return self.source.where(index)
-        return ""
+    def _is_steady(self) -> bool:
+        """Whether the items are the same in many reads. Two may agree by chance."""
+        first = _fingerprints(self.source)
+        return all(_fingerprints(self.source) == first for _ in range(8))
 
-    def _describe(self, where: str, processes: str) -> str:
-        result = "so held-out items may leak into training, and the run is not reproducible"
-        return f"{where} differs between {processes}, {result}: {_SEED_IT}"
+    def _first_difference(self, found: _Fingerprints) -> str:
+        return _first_difference(self.source, self._expected, found)
 
 
-def _fingerprints(source: UserSet) -> dict[int, _Fingerprint]:
-    found = {}
-    for index in source.probed_indices():
-        for item in source.peek(index):
-            name = PurePath(_path_of(item) or str(item.value("name", ""))).name
-            found[index] = _Fingerprint(name, _digest(item.excerpts()))
-    return found
+def _first_difference(source: UserSet, one: _Fingerprints, other: _Fingerprints) -> str:
+    differing = [index for index in one if other.get(index, one[index]) != one[index]]
+    return source.where(differing[0]) if differing else ""
+
+
+def _fingerprints(source: UserSet) -> _Fingerprints:
+    items = ((index, item) for index in source.probed_indices() for item in source.peek(index))
+    return {index: _digest(item.excerpts()) for index, item in items}
 
 
 def _digest(arrays: list[np.ndarray]) -> str:
@@ -436,9 +404,6 @@ def _digest(arrays: list[np.ndarray]) -> str:
 
 def _path_of(item: Item) -> str:
     return str(item.value("path", ""))
-
-
-# ------------------------------------------------------------------------------ overlap
 
 
 class OverlapCheck:
@@ -512,49 +477,3 @@ def _is_random(source: UserSet) -> bool:
     fixed = _fingerprints(source)
     with items.visit(0, 0, 0):
         return _fingerprints(source) != fixed
-
-
-# ------------------------------------------------------------------------------ vocabulary
-# They only cause a warning, because a key such as `mask` may also be the user's own label.
-# docs/changing.md lists all keys.
-
-_MASK_WORDS = {"mask", "masks", "valid", "valids", "validity", "invalid", "known"}
-_TRUTH_WORDS = {"depth", "disp", "disparity", "flow", "track", "tracks", "gt", "loss", "ignore"}
-_TRUTH_WORDS |= {"is", "left", "right", "pixel", "pixels", "point", "points", "map"}
-_OTHER_NAMES = {
-    "is_metric": ("metric", "in_meters", "is_metric_scale", "metric_scale"),
-    "sky": ("sky_mask", "is_sky"),
-    "right_disparity": ("disparity_right", "right_disp", "disp_right"),
-    "pixel_center": ("pixel_centre", "half_pixel"),
-}
-
-
-def misnamed_keys(item: Item, keys: Collection[str]) -> Iterator[str]:
-    """Yields a warning for each extra key of `item` that looks like a misnamed built-in key.
-
-    keys: the built-in keys that the trainer reads. Those that `item` already has give no warning.
-    """
-    for key in item.forms or ():
-        if key in keys or key in item.understood:
-            continue
-        meant = _meaning_of(key.lower())
-        fault = f"'{key}' is an extra key, which no built-in loss or metric uses"
-        if meant in keys and meant not in item:
-            yield f"{fault}: {_remedy(meant)}"
-        elif meant == "valid_mask" and "mask" in keys:  # mvdiff
-            yield f"{fault}: all pixels are trained on, and 'mask' marks the object"
-        elif meant == "pixel_center" and "intrinsics" in keys:
-            yield f"{fault}: if pixel centres are at +0.5, subtract 0.5 from cx and cy"
-
-
-def _meaning_of(key: str) -> str:
-    words = set(key.split("_"))
-    if words & _MASK_WORDS and words <= _MASK_WORDS | _TRUTH_WORDS:
-        return "right_valid_mask" if "right" in words else "valid_mask"
-    return next((name for name, others in _OTHER_NAMES.items() if key in others), key)
-
-
-def _remedy(meant: str) -> str:
-    if meant.endswith("valid_mask"):
-        return f"to mask the ground truth, return '{meant}', true where it is valid"
-    return f"did you mean '{meant}'?"

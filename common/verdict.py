@@ -201,6 +201,8 @@ def names_of(findings: Sequence[Finding]) -> str:
     return names if len(findings) <= NAMED else f"{names} and {len(findings) - NAMED} more"
 
 
+# ------------------------------------------------------------------------------ dropped labels
+
 # (reason, fraction of the positions that had a label, fraction of those labels that was dropped)
 left_out_notes: ContextVar[list[tuple[str, float, float]] | None] = ContextVar(
     "notes", default=None

@@ -24,12 +24,11 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import cv2
 import numpy as np
-from PIL import Image
 
 from ..errors import DiskFull, is_full
-from ..system import is_older
+from ..system import command, is_older
 from .disk import blame, tell_once
-from .images import HEIF, IMAGES, REMEDY, UNREAD, VIDEOS
+from .images import HEIF, IMAGES, REMEDY, UNREAD, VIDEOS, shown_size
 
 if TYPE_CHECKING:
     import av
@@ -40,6 +39,7 @@ if TYPE_CHECKING:
 _NARROW_GAMUTS = (0, 1, 2, 3, 4, 5, 6, 7)  # the primaries of BT.709 and BT.601, or unspecified
 _HDR_TRANSFERS = (16, 18)  # PQ and HLG
 
+_BROADCASTS = ("mpegts", "mpeg", "h264", "hevc")  # which may begin between two key frames
 _TIMEOUT = 30.0  # seconds that a server may take to answer
 _TICKS = 360_000  # ticks per second in written videos; a multiple of the common frame rates
 _LONGEST_SIDE = 16_384  # libx264's limit, in pixels
@@ -55,9 +55,9 @@ def read_video(path: str | Path) -> Iterator[np.ndarray]:
     """Yields the frames of a video, (H, W, 3) uint8 RGB. Non-square pixels are not stretched.
 
     Frames are rotated and mirrored as in a player, HDR is tone-mapped, and interlaced frames keep
-    both fields. Undecodable frames are skipped, with a warning. `path` may also be a pipe, a
-    pattern such as `frames/%06d.png`, or a URL; an existing file of that name takes precedence.
-    A server has 30 seconds to answer.
+    both fields. A damaged video is refused, unless it only ends early, and so is one whose shape
+    changes. `path` may also be a pipe, a pattern such as `frames/%06d.png`, or a URL; an existing
+    file of that name takes precedence. A server has 30 seconds to answer.
 
     The infer.py scripts read files in the same way, and pi3's script also reads URLs. They measure
     time from the first frame. If the pixels are not square (DV, HDV, AVCHD), moge and pi3 stretch
@@ -68,15 +68,11 @@ def read_video(path: str | Path) -> Iterator[np.ndarray]:
 
 
 def is_video(path: Path) -> bool:
-    """Whether a file is a video rather than an image: by its suffix, or else by its content."""
+    """Whether a file is a video rather than an image: by its suffix, or else by its header."""
     suffix = path.suffix.lower()
     if suffix in VIDEOS + IMAGES + UNREAD + HEIF:
         return suffix in VIDEOS
-    with suppress(OSError), Image.open(path):
-        return False
-    with suppress(ValueError), _open(path) as (container, _):
-        return not container.format.name.endswith(("_pipe", "image2"))  # FFmpeg's image formats
-    return False
+    return path.is_file() and shown_size(path) is None
 
 
 class VideoReader:
@@ -113,7 +109,8 @@ class VideoReader:
             # Raw streams and DV have no average frame rate
             is_raw = first.pts is None or container.format.name == "dv"
             self.fps = float((not is_raw and stream.average_rate) or stream.guessed_rate or 25)
-            self._announced = stream.frames or round((container.duration or 0) / 1e6 * self.fps)
+            self._is_cut_short = self.length is not None and self.length < _shown_length(stream)
+            self._may_begin_anywhere = container.format.name in _BROADCASTS
             self._first_stamp = _timestamp(stream, first)
             self.pixel_aspect = float(stream.sample_aspect_ratio or 1)
             if keep_open:
@@ -144,7 +141,7 @@ class VideoReader:
         """Yields all frames, or only those in `numbers` (such as a range).
 
         Skipped frames are still decoded, to keep the numbering exact, but not converted to RGB.
-        Warns at the end if the file is damaged.
+        Raises ValueError at a frame that follows a damaged one, as its number would be wrong.
         """
         with closing(_Converter(self.size, *self._orientation)) as convert:
             for number, (time, frame) in enumerate(self._timed()):
@@ -209,13 +206,21 @@ class VideoReader:
         """The decoded frames with their times, which start at 0 and always increase."""
         count = 0
         is_damaged = False
+        shape = None
         time = -1 / self.fps
         origin = None  # the timestamp of time 0
         with self._decoding() as (stream, frames):
             for frame in frames:
-                is_damaged |= frame is None or frame.is_corrupt
                 if frame is None:
+                    is_damaged = bool(count) or not self._may_begin_anywhere
                     continue
+                if is_damaged:
+                    fault = f"{self._source} is damaged near frame {count}"
+                    raise ValueError(f"{fault}: repair it with `{_reencoding(self._source)}`")
+                shape = shape or frame.width / frame.height
+                if abs(frame.width / frame.height / shape - 1) > 0.02:
+                    fault = f"{self._source} changes its aspect ratio at frame {count}"
+                    raise ValueError(f"{fault}: cut it there, and use each part alone")
                 stamp = _timestamp(stream, frame)
                 if stamp is not None and origin is not None and stamp - origin > time:
                     time = stamp - origin
@@ -224,11 +229,8 @@ class VideoReader:
                     origin = origin if stamp is None else stamp - time
                 count += 1
                 yield time, frame
-        if count < self._announced and os.path.isfile(self._source):
-            is_damaged |= is_cut_short(self._source)
-        if is_damaged:
-            read = f"{count} of {self._announced}" if count < self._announced else count
-            tell_once(f"WARNING: {self._source}: {read} frames could be read: the video is damaged")
+        if is_damaged or self._is_cut_short:
+            tell_once(f"WARNING: {self._source} is cut short: only {count} frames could be read")
 
 
 class _Converter:
@@ -329,7 +331,7 @@ def _open(path: str | Path) -> Iterator[tuple[InputContainer, av.VideoStream]]:
 
 
 def _decode(container: InputContainer, stream: av.VideoStream) -> Iterator[av.VideoFrame | None]:
-    """Yields the frames of `stream`. After a decoding error, yields None and continues."""
+    """Yields the frames of `stream`, and a None for each part that cannot be decoded."""
     failure = _av().FFmpegError
     packets = (packet for packet in container.demux(stream) if packet.size)
     while True:
@@ -338,12 +340,25 @@ def _decode(container: InputContainer, stream: av.VideoStream) -> Iterator[av.Vi
         except failure:
             packet = None
             yield None
-        try:
-            yield from stream.decode(packet)
-        except failure:
+        is_corrupt = packet is not None and packet.is_corrupt
+        if (
+            packet
+            and is_corrupt
+            and (packet.pos or 0) + packet.size >= (container.size or math.inf)
+        ):
+            yield from _decoded(stream, None)  # the file ends within this packet
             yield None
+            return
+        yield from _decoded(stream, packet)
         if packet is None:
             return
+
+
+def _decoded(stream: av.VideoStream, packet: av.Packet | None) -> list[av.VideoFrame | None]:
+    try:
+        return [None if frame.is_corrupt else frame for frame in stream.decode(packet)]
+    except _av().FFmpegError:
+        return [None]
 
 
 def _timestamp(stream: av.VideoStream, frame: av.VideoFrame) -> float | None:
@@ -366,6 +381,14 @@ def _indexed_length(container: InputContainer, stream: av.VideoStream) -> int | 
     return sum(not entry.is_discard and entry.pos + entry.size <= size for entry in entries)
 
 
+def _shown_length(stream: av.VideoStream) -> int:
+    return sum(not entry.is_discard for entry in stream.index_entries)
+
+
+def _reencoding(path: str) -> str:
+    return command("ffmpeg", "-i", Path(path), "-fps_mode", "cfr", "repaired.mp4")
+
+
 def _orientation(frame: av.VideoFrame) -> tuple[bool, list[int]]:
     """Returns how to orient `frame` for display: (whether to transpose, axes to flip afterwards).
 
@@ -378,35 +401,6 @@ def _orientation(frame: av.VideoFrame) -> tuple[bool, list[int]]:
     is_transposed = abs(b) > abs(a)
     signs = (b, c) if is_transposed else (d, a)
     return is_transposed, [axis for axis, sign in enumerate(signs) if sign < 0]
-
-
-def is_cut_short(path: str | Path) -> bool:
-    """Whether an AVI, Matroska or MP4 file is shorter than its headers declare.
-
-    PyAV reads such a truncated file to its end without an error.
-    """
-    size = Path(path).stat().st_size
-    with open(path, "rb") as file:
-        start = file.read(256)
-        if start.startswith(b"RIFF"):
-            return 8 + int.from_bytes(start[4:8], "little") > size
-        if start.startswith(b"\x1a\x45\xdf\xa3"):
-            place = start.find(b"\x18\x53\x80\x67") + 4  # the segment, and then its length
-            count = 9 - start[place].bit_length()  # bytes in the length field, 7 data bits each
-            unknown = 2 ** (7 * count) - 1
-            length = int.from_bytes(start[place : place + count], "big") & unknown
-            return length != unknown and place + count + length > size
-        if start[4:8] != b"ftyp":
-            return False
-        place = 0
-        while place < size:  # from box to box
-            file.seek(place)
-            header = file.read(16)
-            length = int.from_bytes(header[:4], "big")
-            if length == 1:
-                length = int.from_bytes(header[8:], "big")
-            place += length or size - place
-        return place > size
 
 
 class Mp4Writer:

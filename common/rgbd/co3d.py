@@ -14,7 +14,7 @@ from .. import watch
 from ..bars import progress_bar
 from ..files import storage
 from ..files.depth import read_depth
-from ..files.disk import retrying, safe_join
+from ..files.disk import safe_join
 from ..files.images import read_image
 from ..files.index import Listing
 from ..files.storage import list_files, list_folders
@@ -133,7 +133,7 @@ def co3d_lines(annotations: Path, split: str = "train", curated: bool = False) -
     A line holds the sequence's folder, and each frame's file name and camera (see `co3d_frame`).
     """
     lines = []
-    sequences = retrying(read_jgz, annotations)
+    sequences = read_jgz(annotations)
     with storage.blame(annotations, BROKEN):
         if isinstance(sequences, list):  # the raw download, not a published list
             if curated:
@@ -168,7 +168,7 @@ def co3d_sequences(annotations: list[dict], splits: Path, split: str) -> dict[st
     """
     wanted = None
     with suppress(FileNotFoundError):  # after any other error, test sequences would be trained on
-        wanted = {sequence for sequence, *_ in retrying(storage.read_json, splits)[split]}
+        wanted = {sequence for sequence, *_ in storage.read_json(splits)[split]}
     sequences = {}
     for frame in annotations:
         name = frame["sequence_name"]

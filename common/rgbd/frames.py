@@ -77,7 +77,7 @@ class Reader:
             what = f"{frames} and {plural(short, 'whole sequence')}" if short else frames
             first = next((reason for *_, reason in summaries if reason), "it has no frames")
             self.left_out = f"{self.root}: skipped {what} (first: {first})"
-            if is_io_error(summaries):
+            if is_io_error(summaries):  # in an index of 0.22 or earlier
                 self.left_out += "; the disk failed during indexing: run pi3/tools/data.py index"
 
     def look_into(self, folders: list[Path], *parts: str) -> Listing:

@@ -19,10 +19,9 @@ from typing import NamedTuple
 import numpy as np
 from scipy.linalg import rq
 
-from ..errors import noting
+from ..errors import skipping
 from ..files import storage
 from ..files.depth import NEEDS_H5PY, decode_floats, in_metres
-from ..files.disk import retrying
 from ..files.images import read_image
 from ..files.index import InScenes, Listing
 from ..files.storage import until_changed
@@ -86,8 +85,8 @@ class Hypersim(Reader):
         numbers = sorted({int(match[1]) for match in map(_FRAME.fullmatch, names) if match})
         usable: list[int] = []
         faults: list[str] = []
-        with noting(faults):
-            poses = retrying(_read_poses, *pose_files)
+        with skipping(faults):
+            poses = _read_poses(*pose_files)
             for number in numbers:
                 missing = [file for file in _files(folder, number)[:2] if file.name not in names]
                 if missing:

@@ -72,11 +72,7 @@ def _flights_in(level: Path) -> list[Path]:
 
 @partial(until_changed, size=512)
 def load_tartanair_poses(path: Path) -> np.ndarray:
-    try:
-        rows = np.loadtxt(storage.read_text(path).split("\n"), usecols=range(7), ndmin=2)
-    except ValueError:  # another program's format, or a damaged file
-        rows = read_table(path, columns=7)
-    return tartanair_poses(rows)
+    return tartanair_poses(read_table(path, columns=7))
 
 
 def tartanair_poses(rows: np.ndarray) -> np.ndarray:

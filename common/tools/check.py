@@ -21,7 +21,7 @@ import cv2
 from .. import config, verdict
 from ..bars import progress_bar
 from ..errors import caught, plural
-from ..files.outputs import Item, Outputs, check_file
+from ..files.outputs import Item, Outputs, check_file, unstaged
 from ..files.tables import names_as_text
 from ..system import CAN_FORK
 from ..verdict import Examine, Finding
@@ -57,10 +57,6 @@ def add_options(command: argparse.ArgumentParser, key: str, is_all: bool = False
     add("--exclude", type=Path, metavar="FILE", help=words)
     words = "number of worker processes (Linux only); default: all cores"
     add("--workers", type=config.number(int, 1), help=words)
-
-
-def scope_of(args: argparse.Namespace) -> Scope:
-    return Scope(args.all or bool(args.exclude), args.workers, args.exclude)
 
 
 def examine(
@@ -172,47 +168,38 @@ def write_names(path: Path, names: list[str], as_json: bool) -> None:
     text = json.dumps(names) if as_json else names_as_text(path, names)
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(text, encoding="utf-8")
-    print(f"{path}: {plural(len(names), 'name')} to exclude")
+    print(f"{unstaged(path)}: {plural(len(names), 'name')} to exclude")
 
 
 # ------------------------------------------------------------------------------ check files
 
 
 @contextmanager
-def writing(args: Namespace) -> Iterator[None]:
-    """Context manager for writing the --out image and the --exclude list.
+def writing(args: Namespace) -> Iterator[tuple[Path, Scope]]:
+    """Yields where to write the --out image, and the scope with where to write the --exclude list.
 
-    Raises on entry if either would overwrite a file that this command did not write. Afterwards,
-    marks both as its outputs, so that a rerun may replace them. Exception: an image outside the
-    data set is not marked, and may replace any file except a checkpoint.
+    Users edit that list, so it follows the rule of files/outputs.py. So does an image inside the
+    data set. Any other may replace any file except a checkpoint.
     """
     image = Path(args.out)
-    files = []
-    if Path(args.root).resolve() in image.resolve().parents:
-        outputs = Outputs(image.parent, "check", [args.root], args.overwrite, "name for --out")
-        default = [image.name] if image.name == "check.png" else []
-        files.append((outputs, Item(image.name, [image.name], unrecorded=lambda: default)))
-    else:
-        check_file(image, [])
-    if args.exclude:
-        files.append(list_output(args.exclude, "check", args.root, args.overwrite))
-    for outputs, item in files:
-        outputs.check([item])
     with ExitStack() as stack:
-        for outputs, item in files:
-            stack.enter_context(outputs.writing(item, keep=True))
-        yield
+
+        def staged(path: Path, option: str) -> Path:
+            outputs, item = file_output(path, "check", args.root, args.overwrite, option)
+            outputs.check([item])
+            return stack.enter_context(outputs.staging(item)) / path.name
+
+        if Path(args.root).resolve() in image.resolve().parents:
+            image = staged(image, "--out")
+        else:
+            check_file(image, [])
+        exclude = args.exclude and staged(args.exclude, "--exclude")
+        yield image, Scope(args.all or bool(exclude), args.workers, exclude)
 
 
-def list_output(path: Path, command: str, root: str, overwrite: bool) -> tuple[Outputs, Item]:
-    """Returns the `Outputs` and `Item` that guard `path`, a list of scenes to exclude.
-
-    Users edit such lists. Without `overwrite`, an existing list is therefore replaced only if it is
-    empty, or unchanged since the command wrote it.
-    """
-
-    def unrecorded() -> list[str]:
-        return [path.name] if path.read_bytes().strip() in (b"", b"[]") else []
-
-    outputs = Outputs(path.parent, command, [root], overwrite, "name for --exclude")
-    return outputs, Item(path.name, [path.name], unrecorded=unrecorded)
+def file_output(
+    path: Path, command: str, root: str, overwrite: bool, option: str = "--exclude"
+) -> tuple[Outputs, Item]:
+    """Returns the `Outputs` and `Item` of a result that is the single file `path`."""
+    outputs = Outputs(path.parent, command, [root], overwrite, f"name for {option}")
+    return outputs, Item(path.name, [path.name])

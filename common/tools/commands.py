@@ -1,4 +1,4 @@
-"""Help texts for `tools/data.py convert` and `check` that several systems share."""
+"""What the five tools/data.py share: the commands `pack` and `index`, help texts, and the end."""
 
 import argparse
 import hashlib
@@ -8,26 +8,24 @@ import re
 import sys
 import tarfile
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import NoReturn
 
 from ..bars import progress_bar
-from ..files import copies
-from ..files.disk import locked
-from ..files.outputs import Item, Outputs, add_overwrite
+from ..files import index
+from ..files.outputs import Item, Outputs, add_overwrite, locked, unstaged
 from ..files.packed import FILES, RECORD
-from ..files.storage import into_held_out, open_root, read_bytes, walk_with_links
+from ..files.storage import into_held_out, is_class, open_root, read_bytes, walk_with_links
 
 RERUN = """\
 Converting again (a source is one recording, such as a video or a scene's folder):
-  Only new and changed sources are converted; --overwrite converts all of them.
-  Another recording under a stored name is refused without --overwrite: more than half of the
-  images must be the same files. Under another name, a source replaces a stored recording only if
-  it has more than half of that recording's images.
-  If a source lacks images that it had before, the samples that are removed or changed move to
-  OUT/.set_aside/NUMBER/, unless you pass --overwrite. Training, `index` and `pack` do not see that
-  folder: delete it when you no longer need it.
-  One command at a time writes OUT. A second one is refused, if the file system has locks.
+  A source is known by its name. Only new and changed ones are converted; --overwrite converts all.
+  Other images under a stored name are refused without --overwrite. A renamed source is refused.
+  Samples that are not written again move to OUT/.set_aside/NUMBER/, as do those that change
+  because their source has lost images. Training, `index` and `pack` do not see that folder: delete
+  it when you no longer need it.
+  One command at a time writes OUT, and training refuses it until that command has finished.
 """
 
 VERIFIED = """\
@@ -123,15 +121,11 @@ def pack(root: str | Path, out: str | Path, overwrite: bool = False) -> None:
             raise ValueError(f"{out} already contains a packed data set: choose another folder")
         outputs = Outputs(out, "pack", (root / file for file in files), overwrite, "folder")
         item = Item("shards", [FILES, RECORD], [5 * "[0-9]" + ".tar"])
-        outputs.check([item])
-        tool = Path(sys.argv[0]).absolute().parent.parent.name
-        origin = copies.snapshot(out, root, ".*", [tool, "pack", "SOURCE", "NEW"])
-        with outputs.writing(item):
-            record = _write_shards(root, files, out) | {"sources": [copies.portable(origin)]}
-            record |= {"links": aliases} if aliases else {}
+        with outputs.staging(item) as stage:  # which moves RECORD in last, as it goes by name
+            record = _write_shards(root, files, stage) | ({"links": aliases} if aliases else {})
             if held_out := into_held_out(root, folders):
                 record["held_out"] = held_out
-            (out / RECORD).write_text(json.dumps(record), encoding="utf-8")
+            (stage / RECORD).write_text(json.dumps(record), encoding="utf-8")
         outputs.release(item)  # scripts that upload a packed set expect files only
     if skipped:
         names = ", ".join(skipped[:5]) + (f" and {len(skipped) - 5} more" if skipped[5:] else "")
@@ -169,9 +163,49 @@ def _write_shards(root: Path, files: list[str], out: Path) -> dict:
     return {"files": len(lines), "bytes": total, "shards": shards, "digest": digest.hexdigest()}
 
 
-def add_command(add_parser: Callable) -> None:
-    """The command `pack ROOT OUT` of every tools/data.py."""
-    command = add_parser("pack", help="pack the data set into a few large files")
-    command.add_argument("root")
-    command.add_argument("out")
-    add_overwrite(command)
+def add_pack_and_index(
+    add_parser: Callable[..., argparse.ArgumentParser],
+    unit: str,
+    parents: Sequence[argparse.ArgumentParser] = (),
+) -> argparse.ArgumentParser:
+    """Adds the commands `pack ROOT OUT` and `index ROOT`. Returns the parser of `index`.
+
+    unit: what is indexed, in the plural. parents: parsers with `root` and how it is read.
+    """
+    packing = add_parser("pack", help="pack the data set into a few large files")
+    packing.add_argument("root")
+    packing.add_argument("out")
+    add_overwrite(packing)
+    indexing = add_parser("index", parents=parents, help=f"rebuild the index of {unit}")
+    if not parents:
+        indexing.add_argument("root")
+    return indexing
+
+
+def refuse_class(root: str | Path, command: str) -> None:
+    """Raises ValueError if `root` is FILE.py:NAME, for a command that needs files."""
+    if is_class(root):
+        raise ValueError(f"{root}: `{command}` works only on files: pass the class to train.py")
+
+
+def pack_or_index(args: argparse.Namespace, count: Callable[[], str]) -> bool:
+    """Runs `pack` or `index` if that is `args.command`, and returns whether it was.
+
+    count(): lists the data set, and returns its size in words, such as "9 pairs".
+    """
+    if args.command not in ("pack", "index"):
+        return False
+    refuse_class(args.root, args.command)
+    if args.command == "pack":
+        pack(args.root, args.out, args.overwrite)
+    else:
+        index.keep(args.root)
+        print(count())
+    return True
+
+
+def end(problems: Sequence[str], summary: str = "") -> NoReturn:
+    """Prints the problems and a last line, and exits: with code 1 if there is a problem."""
+    for line in filter(None, [*problems, summary]):
+        print(unstaged(line))
+    sys.exit(int(bool(problems)))

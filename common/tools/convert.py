@@ -1,18 +1,16 @@
-"""Tracks the inputs of `tools/data.py convert` across conversions. See docs/data-formats.md.
+"""What the five `tools/data.py convert` share: which sources to convert, their split, and a proof.
 
-A "source" is one input: a capture, video, object or stereo pair.
+A "source" is one input: a capture, video, object or stereo pair. It is known by its name, and is
+converted again if its files or the options differ. If it has lost images, its old samples are set
+aside. To protect the stored samples and the split, two things are refused: other images under a
+stored name, and a stored source's images under a new name.
 
-    sources = Sources(outputs, root, [Source(...), ...], stored)    # recognises and names them
-    sources.check(items)
+    sources = Sources(outputs, root, [Source(...), ...], stored)
     sources.split(val, rule)
     with sources.converting():
         sources.convert(items, write, unit)
 
-OUT/.written/sources.jsonl (the "record") gets a new line, an `Entry`, whenever a source changes.
-The last line for a name is that source's current state.
-
-Matching a source to its entry is heuristic, so it must never lose data. If a source has lost images
-since it was converted, its old samples are backed up before being replaced: see files/set_aside.py.
+OUT/.written/sources.jsonl gets a new line, an `Entry`, whenever a source changes.
 """
 
 import hashlib
@@ -20,24 +18,24 @@ import json
 import os
 import re
 import zlib
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
-from itertools import chain, count
+from contextlib import AbstractContextManager, contextmanager, suppress
+from dataclasses import dataclass, field, fields
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-from .. import __version__
+from .. import __version__, system
 from ..bars import progress_bar
-from ..errors import is_full, is_io_error, noting, plural, some_of
+from ..errors import is_io_error, noting, plural, some_of
 from ..files import index, storage
-from ..files.disk import fingerprint
-from ..files.outputs import RECORDS, Item, OtherSource, Outputs, source_paths, unstaged
-from ..files.storage import is_denied
-from ..files.unfinished import append_lines, marked_unfinished, read_lines, unfinished_in
+from ..files.disk import fingerprint, write_whole
+from ..files.outputs import RECORDS, InTheWay, Item, Outputs, Stage, append_lines, read_lines
+from ..files.outputs import unstaged
+from ..files.packed import packed_at
 from ..verdict import Finding, left_out_notes
 
 _RECORD = f"{RECORDS}/sources.jsonl"
@@ -52,42 +50,28 @@ _LABEL = re.compile(
 class Entry:
     """The state of one source, stored as one line of sources.jsonl."""
 
-    name: str  # the source's name in the converted set
-    given: str = ""  # the name that the source would get if it were new
-    paths: list[str] = field(default_factory=list)  # absolute, and relative to the converted set
+    name: str  # in the converted set
+    given: str = ""  # the source's own name. Up to 0.22, `name` could differ from it
+    root: str = ""  # the folder in which the source was found
     files: dict[str, list] = field(default_factory=dict)  # {file key: fingerprint}
-    root: str = ""  # the folder in which the source, or a link to it, was found
     images: list[int] = field(default_factory=list)  # see `Source.image_id`
     side: str | None = None
     held: list[int] = field(default_factory=list)  # if side is BOTH: the held-out images, if known
     val: int | None = None  # --val when it was last converted
-    is_missing: bool = False
-    notes: dict[str, Any] = field(default_factory=dict)  # converter-specific data
     listed: list[str] | None = None  # moge only: the frames already added to the sample lists
-    # The next two flags are cleared once the source has been converted
-    lacks_images: bool = False  # the source lacks images that its stored samples were made from
-    lists_fewer: bool = False  # `images` omits some images of the stored samples
-    lists_skipped: bool = False  # written by 0.13, where `images` included those --stride skips
-
-    def contents(self) -> set[tuple[int, int]]:
-        return {(size, value) for size, _, value in self.files.values()}
+    notes: dict[str, Any] = field(default_factory=dict)  # converter-specific data
 
 
 @dataclass(eq=False)
 class Source:
-    """One input of `convert`: a capture, video, object or stereo pair.
+    """One input of `convert`: a capture, video, object or stereo pair."""
 
-    The keys of `images` and `others` must stay the same if the source is renamed.
-    """
-
-    given: str
-    path: Path
-    images: Mapping[str, Path | str]  # the images by which the source is recognized
+    given: str  # its name
+    path: Path | str
+    images: Mapping[str, Path | str]  # {key, such as a relative path: file}
     others: Mapping[str, Path | str]  # labels, cameras: all other files that affect the result
     options: Any = None  # whatever else affects the result
     recording: str = ""  # the recording that this source is part of, if any
-    # The images that --stride skips. Needed only if the keys are not paths
-    skipped: Mapping[str, Path] = field(default_factory=dict)
     entry: Entry = field(init=False)
     earlier: Entry | None = field(init=False, default=None)
 
@@ -99,23 +83,25 @@ class Source:
     def side(self) -> str | None:
         return self.entry.side
 
-    def numbered(self, number: int) -> str:
-        """Returns an alternative name, for use if `given` is already taken."""
-        return f"{self.given}_{number}"
+    @property
+    def has_lost_images(self) -> bool:
+        """Whether its stored samples may be the only copy of some images."""
+        if self.earlier is None:
+            return False
+        return not self.earlier.images or not set(self.entry.images).issuperset(self.earlier.images)
 
     def image_id(self, key: str) -> int | None:
         """Returns a content ID of the image `key`, equal for all its copies; None if missing."""
-        size, _, value = self.entry.files.get(key, (0, 0, 0))
-        return size << 32 | value if size else None
+        return _image_id(self.entry, key)
 
     def job(self, *more: object) -> str:
-        """Returns a digest of the source's files, its options, the version and `more`.
-
-        It is used as `Item.job`: the source is converted again if the digest changes.
-        """
+        """Returns a digest of the source's files, its options, the version and `more`."""
         contents = [(key, size, value) for key, (size, _, value) in self.entry.files.items()]
-        text = json.dumps([__version__, contents, self.options, more], default=str, sort_keys=True)
+        text = _as_json([__version__, contents, self.options, more])
         return hashlib.sha256(text.encode()).hexdigest()[:16]
+
+
+_as_json = json.JSONEncoder(default=str, sort_keys=True).encode
 
 
 def of_frames(
@@ -152,12 +138,10 @@ def is_output_inside(out: Path, root: Path) -> bool:
 
 def read_entries(out: Path) -> Iterator[Entry]:
     """Yields the entries in the sources.jsonl of the converted set `out`, skipping damaged ones."""
+    known = {it.name for it in fields(Entry)}
     for line in read_lines(out / _RECORD):
-        try:
-            entry = Entry(**{"lists_skipped": "listed" not in line} | line)
-        except TypeError:
-            continue
-        yield entry
+        with suppress(TypeError, AttributeError):
+            yield Entry(**{key: value for key, value in line.items() if key in known})
 
 
 def files_below(folder: Path, out: Path) -> tuple[dict[str, Path], dict[str, Path]]:
@@ -165,7 +149,7 @@ def files_below(folder: Path, out: Path) -> tuple[dict[str, Path], dict[str, Pat
 
     Both are {relative name: path}. Label maps, such as depth or masks, count as other files.
     """
-    inner = source_paths(out, folder)[1]
+    inner = system.with_slashes(os.path.relpath(out.resolve(), folder.resolve()))
     images, others = {}, {}
     for name in storage.walk(folder)[0]:
         if not name.startswith(f"{inner}/") and not os.path.basename(name).startswith("."):
@@ -175,11 +159,10 @@ def files_below(folder: Path, out: Path) -> tuple[dict[str, Path], dict[str, Pat
 
 
 class Sources:
-    """The inputs of one `convert` command, each matched with its entry in sources.jsonl.
+    """The inputs of one `convert` command, each with its entry in sources.jsonl.
 
     root: the folder in which the sources were found.
-    stored: {name: split} of the sources that are already in the converted set. They may have no
-        entry if an older version converted them.
+    stored: {name: split} of the sources whose samples are in the converted set.
     """
 
     def __init__(
@@ -188,145 +171,77 @@ class Sources:
         self.outputs = outputs
         self.all = sources
         self.stored = stored
-        self.unchanged = 0
-        self._root = source_paths(root, outputs.folder)[0]
+        self.unchanged = 0  # the number of sources that need not be converted again
         self._record = outputs.folder / _RECORD
-        self._saved: dict[str, int] = {}  # hashes of the lines
-        self.entries: dict[str, Entry] = {}
-        for entry in read_entries(outputs.folder):
-            self.entries[entry.name] = entry
-            self._saved[entry.name] = hash(repr(vars(entry)))
-        unknown = [name for name in stored if name not in self.entries]
-        if unknown and has_record(outputs.folder):
-            print(f"{self._record} has no entry for {some_of(unknown)}: matching by name instead")
-        for name in unknown:
-            paths = outputs.recorded_source(Item(name)) or []
-            self.entries[name] = Entry(name, name, paths, side=stored[name])
-        self._before = dict(self.entries)
-        self.absent = dict(self.entries)  # the entries that match none of the current sources
-        self._recognise()
-        self._protect()
-        self.missing = [entry for entry in self.absent.values() if self._is_gone(entry)]
+        self._mark = outputs.folder / storage.UNFINISHED
+        self.entries = {entry.name: entry for entry in read_entries(outputs.folder)}
+        self._saved = dict(self.entries)
+        for name in stored.keys() - self.entries.keys():  # 0.12 wrote no entries
+            self.entries[name] = Entry(name, name, side=stored[name])
+        self.absent = dict(self.entries)  # the entries of no current source
+        self._match(system.with_slashes(os.path.realpath(root)))
+        roots = {
+            "",
+            *(it.root for source in sources for it in (source.entry, source.earlier) if it),
+        }
+        self.missing = [entry for entry in self.absent.values() if entry.root in roots]
+        self._refuse_other_images()
+        self._refuse_renamed()
         # --overwrite converts everything again, unless it resumes an interrupted conversion
-        is_continued = unfinished_in(outputs.folder).issuperset(it.name for it in sources)
+        is_continued = set(read_lines(self._mark)).issuperset(it.name for it in sources)
         self.may_keep = not outputs.overwrite or is_continued
 
-    def _recognise(self) -> None:
-        """Matches each source with its entry from an earlier conversion.
-
-        Tries in this order: same path and images, same images, same path, same name.
-        """
-        at_path = defaultdict(list)
-        for entry in sorted(self.entries.values(), key=lambda entry: entry.is_missing):
-            for path in entry.paths:
-                at_path[path].append(entry)
-
-        def in_its_place(source: Source) -> list[Entry]:
-            found = (entry for path in source.entry.paths for entry in at_path.get(path, ()))
-            return [entry for entry in found if entry.name in self.absent]
-
+    def _match(self, root: str) -> None:
+        """Gives each source an entry with its present files, and the rest of its earlier one."""
+        counts = Counter(source.given for source in self.all)
+        if twice := [name for name, count in counts.items() if count > 1]:
+            raise ValueError(f"{root}: two sources are named {twice[0]}: rename one")
+        by_name = dict(self.entries)
+        by_name |= {it.given: it for it in self.entries.values() if it.root == root and it.given}
         for source in progress_bar(self.all, "comparing sources", unit="source", delay=1):
-            source.entry = Entry("", source.given, source_paths(source.path, self.outputs.folder))
-            source.entry.root = self._root
-            candidates = in_its_place(source)
-            _read_files(source, candidates[0].files if candidates else {})
-            self._match(source, _most_similar(source, candidates))
+            earlier = by_name.get(source.given)
+            if earlier and self.absent.pop(earlier.name, None) is None:
+                fault = f"{source.given} is the name of another source in {self.outputs.folder}"
+                raise InTheWay(f"{fault}: rename it")
+            before = earlier or Entry(source.given)
+            paths = chain(source.images.items(), source.others.items())
+            files = {key: _fingerprint(path, before.files.get(key)) for key, path in paths}
+            entry = _copy(before, given=source.given, root=root, files=files)
+            source.earlier, source.entry = earlier, entry
+            entry.images = [image for image in map(source.image_id, source.images) if image]
+            self.entries[entry.name] = entry
 
-        with_image = defaultdict(list)
-        for entry in filter(self._is_gone, self.absent.values()):
-            for image in set(entry.images):
-                with_image[image].append(entry)
-        for source in [source for source in self.all if not source.earlier]:
-            found = {it.name: it for image in source.entry.images for it in with_image[image]}
-            candidates = [entry for entry in found.values() if self._may_replace(source, entry)]
-            self._match(source, _most_similar(source, candidates))
-        for source in [source for source in self.all if not source.earlier]:
-            self._match(source, next(iter(in_its_place(source)), None))
+    def _refuse_other_images(self) -> None:
+        """Most images must be as before: those of the same key, as --stride may differ, or any."""
+        for source in [] if self.outputs.overwrite else self.all:
+            before, images = source.earlier, set(source.entry.images)
+            if not (before and before.images and images and source.has_lost_images):
+                continue
+            keys = [key for key in source.images if _image_id(before, key)]
+            same = sum(source.image_id(key) in (None, _image_id(before, key)) for key in keys)
+            shared = len(images.intersection(before.images))
+            is_other = 2 * shared < min(len(images), len(set(before.images)))
+            if source.name in self.stored and is_other and 2 * same < max(len(keys), 1):
+                fault = f"{source.name} in {self.outputs.folder} was made from other images"
+                remedy = "rename the source, or replace it with --overwrite"
+                raise InTheWay(f"{fault} than {source.path}: {remedy}")
 
-        for source in self.all:
-            source.entry.name = source.name or self._name(source)
-            self.entries[source.name] = source.entry
-
-    def _protect(self) -> None:
-        """Flags the sources that have lost images, so that their old samples get backed up."""
-        for source in self.all:
-            before = self._before.get(source.name)
-            if before:
-                dropped = set(before.images).difference(source.entry.images)
-                source.entry.lists_fewer = before.lists_fewer or bool(dropped)
-            if before and not self.outputs.overwrite:
-                is_known = before.files or source.name not in self.stored
-                has_all = is_known and not before.lists_fewer and _share_left(source, before) == 1
-                source.entry.lacks_images = before.lacks_images or not has_all
-            if source.entry.lacks_images:
-                self.outputs.irreplaceable.add(source.name)
-
-    def _may_replace(self, source: Source, entry: Entry) -> bool:
-        """Returns whether `source`, found at a new path, may replace the samples of `entry`.
-
-        Common images are not enough: they may now come with other labels, and the entry's samples
-        may be the only copy of the old labels. All files of `entry` must therefore match if it had
-        another name and came from outside the folder being converted, or if the images are outside
-        `source.path`.
-        """
-        if entry.name not in self.absent:
-            return False
-        if entry.given != source.given and _share_left(source, entry) <= 0.5:  # only an excerpt
-            return False
-        are_own = not any(key.startswith("../") for key in source.images)
-        if are_own and (self.is_in_root(entry) or entry.given == source.given):
-            return True
-        return entry.contents() <= source.entry.contents()
-
-    def _match(self, source: Source, entry: Entry | None) -> None:
-        if entry:
-            source.earlier = self.absent.pop(entry.name)
-            source.entry.name = entry.name
-            source.entry.side = entry.side
-            source.entry.held = entry.held
-            source.entry.val = entry.val
-            source.entry.listed = entry.listed
-            source.entry.notes = dict(entry.notes)
-            source.entry.images = source.entry.images or entry.images  # if all are unreadable now
-
-    def _name(self, source: Source) -> str:
-        """Returns the name in the converted set for a source that has matched no entry so far.
-
-        A name that is taken gets a number, unless the source can take over the unmatched entry of
-        that name. `Outputs` then decides whether that entry's files may be overwritten.
-        """
-        name = source.given
-        namesake = self.absent.get(name)
-        if namesake and not namesake.files:
-            self._match(source, namesake)
-        elif namesake and namesake.given == name and not self._contains(namesake.paths[:1]):
-            del self.absent[name]
-        elif name in self.entries:
-            numbered = map(source.numbered, count(2))
-            return next(it for it in numbered if it not in self.entries)
-        return name
-
-    def is_in_root(self, entry: Entry) -> bool:
-        return self._contains([*entry.paths[:1], entry.root])
-
-    def _contains(self, paths: list[str]) -> bool:
-        return any(f"{path}/".startswith(f"{self._root}/") for path in paths)
+    def _refuse_renamed(self) -> None:
+        """Else the set would have the images twice, perhaps for both training and validation."""
+        owners = defaultdict(list)
+        for name in self.absent.keys() & self.stored.keys():
+            for image in set(self.absent[name].images):
+                owners[image].append(name)
+        for source in [it for it in self.all if it.name not in self.stored] if owners else []:
+            shared = Counter(name for it in set(source.entry.images) for name in owners.get(it, ()))
+            for name, count in shared.items():
+                if 2 * count > len(set(self.absent[name].images)):
+                    fault = f"{source.path} has the images of {name} in {self.outputs.folder}"
+                    raise InTheWay(f"{fault}: restore that name, or convert into a new folder")
 
     def foreign(self) -> set[str]:
         """Returns the names of the entries that were converted from another source folder."""
-        return {it.name for it in self.absent.values() if it.paths and not self.is_in_root(it)}
-
-    def _is_gone(self, entry: Entry) -> bool:
-        """Whether the source of an unmatched `entry` has disappeared.
-
-        False if it still exists outside the folder that is being converted.
-        """
-        places = [os.path.join(self.outputs.folder.resolve(), path) for path in entry.paths]
-        denied = next(filter(is_denied, places), None)
-        if denied and self.is_in_root(entry):
-            raise PermissionError(f"{denied}: permission denied: ask its owner for read access")
-        is_there = denied or any(storage.is_dir(path) or storage.is_file(path) for path in places)
-        return bool(entry.paths) and (self.is_in_root(entry) or not is_there)
+        return self.absent.keys() - {entry.name for entry in self.missing}
 
     def split(self, val: int, rule: Callable[[Sequence[Source]], Sequence[str]]) -> None:
         """Assigns each source to training, validation or both, and stores that in `entry.side`.
@@ -357,7 +272,7 @@ class Sources:
         moves = defaultdict(list)
         for source in self.all:
             before = source.earlier or source.entry
-            is_cut_again = before.side == BOTH and not _has_same_frames(source, before)
+            is_cut_again = before.side == BOTH and before.images not in ([], source.entry.images)
             if before.side and (before.side != source.side or is_cut_again):
                 moves[before.side, source.side].append(source.name)
         return moves
@@ -367,35 +282,21 @@ class Sources:
         entries = (source.earlier for source in self.all if source.earlier)
         return {entry.val for entry in entries if entry.val is not None}
 
-    def check(self, items: Mapping[Source, Item]) -> None:
-        """Checks that each source's output files (`items`) may be written, and raises if not.
-
-        Without --overwrite, raises OtherSource if a source has the name of a different, already
-        converted recording, whose samples may be its only remaining copy. Then stores the new paths
-        of sources that have moved, and calls `Outputs.check`.
-        """
-        folder = self.outputs.folder
-        for source in [] if self.outputs.overwrite else self.all:
-            before = self._before.get(source.name)
-            is_stored = source.name in self.stored or (folder / source.name).exists()
-            if is_stored and before and before.files and _share(source, before) <= 0.5:
-                fault = f"{source.name} in {folder} was made from other images than {source.path}"
-                raise OtherSource(f"{fault}: rename the source, or replace it with --overwrite")
-        for source, item in items.items():
-            if source.earlier and source.earlier.files:
-                self.outputs.relocate(item)
-        self.outputs.check(items.values())
-
     def is_current(self, source: Source, item: Item) -> bool:
         """Returns whether the converted files of `source` are up to date.
 
         If so, `source.entry.notes` holds what its last conversion passed to `finish`.
         """
         is_current = self.may_keep and source.entry.notes.get("job") == item.job
-        is_current = is_current and self.outputs.progress(item) == "done"
-        is_current = is_current and not is_io_error(source.entry.notes)  # frames were skipped
-        self.unchanged += is_current
+        is_current = is_current and self.outputs.is_done(item)
+        if is_current:
+            self.unchanged += 1
+            self.save([source])  # the times of its files may be new
         return is_current
+
+    def resuming(self, source: Source, item: Item) -> AbstractContextManager[Stage]:
+        """`Outputs.resuming`, which sets the old samples aside if the source has lost images."""
+        return self.outputs.resuming(item, keep_earlier=source.has_lost_images)
 
     def convert(
         self, items: Mapping[Source, Item], write: Callable[[Source, Item], dict | None], unit: str
@@ -405,6 +306,7 @@ class Sources:
         `write` may return a dict to store in the source's `entry.notes`. Returns {source: error
         message} for the sources that failed; their earlier samples are kept.
         """
+        self.outputs.check(items.values())
         failed = {}
         for source, item in progress_bar(items.items(), "convert", unit=unit):
             faults = []
@@ -416,72 +318,64 @@ class Sources:
         return failed
 
     def finish(self, source: Source, item: Item, **notes: Any) -> None:
-        """Record that a source is converted, and need not be converted again."""
-        if reserved := source.entry.notes.get("reserved"):  # moge's split has yet to use it
-            notes["reserved"] = reserved
+        """Records that a source is converted, and need not be converted again."""
         source.entry.notes = {"job": item.job, **notes}
-        source.entry.lacks_images = source.entry.lists_fewer = False
-        self.save(source)
+        self.save([source])
+
+    def save(self, sources: Iterable[Source]) -> None:
+        """Stores the entries of sources whose samples are those of their present files."""
+        self._save(source.entry for source in sources)
+
+    def _save(self, entries: Iterable[Entry]) -> None:
+        changed = [entry for entry in entries if entry != self._saved.get(entry.name)]
+        if changed:
+            append_lines(self._record, map(vars, changed))
+        for entry in changed:
+            self._saved[entry.name] = _copy(entry)
+
+    def _save_plans(self) -> None:
+        """Stores the split and the notes, but leaves the files that the samples were made from."""
+        planned = []
+        for source in self.all:
+            if source.entry != (before := self._saved.get(source.name, Entry(source.name))):
+                planned.append(_copy(source.entry, files=before.files, images=before.images))
+        self._save([*planned, *(_copy(it, val=None) for it in self.missing)])
 
     @contextmanager
     def converting(self) -> Iterator[None]:
-        """Context manager for converting. Saves sources.jsonl first, in case of an interruption."""
-        folder = self.outputs.folder
-        self._report_names()
-        for entry in self.missing:
-            entry.is_missing = True
-            entry.val = None
-        size_before = self._record.stat().st_size if self._record.exists() else 0
-        names = (source.name for source in self.all)
-        size_planned = None
+        """Marks the set as unfinished during the block, so that training refuses it after a kill.
+
+        A command that ends before it has changed a sample restores the mark and the split.
+        """
+        pending = set(read_lines(self._mark))
+        names = {source.name for source in self.all}
+        size = self._record.stat().st_size if self._record.exists() else 0
         try:
-            with marked_unfinished(folder, names, (entry.name for entry in self.missing)):
-                self.save()
-                size_planned = self._record.stat().st_size
-                yield
-                self.save()
-        except BaseException as error:
-            is_stopped = not isinstance(error, Exception) or is_full(error)
-            has_begun = is_stopped and self.outputs.has_written
-            if size_planned and not has_begun and size_planned == self._record.stat().st_size:
-                self._undo(size_before)
+            self._write_mark(pending | names)
+            self._save_plans()
+            yield
+            self._save_plans()
+        except BaseException:
+            if not self.outputs.has_written:
+                with suppress(OSError):
+                    self._write_mark(pending)
+                    os.truncate(self._record, size)
+                    if not size:
+                        self._record.unlink()
             raise
-        finally:
-            self.outputs.aside.report()
-        if self.unchanged < len(self.all):  # a cached index may watch only some of the scenes
+        if self.unchanged < len(self.all):  # a stored index may watch only some of the scenes
             for part in ("", "train", "val", "kubric"):
-                index.forget(folder / part)
+                index.forget(self.outputs.folder / part)
+        self._write_mark(pending - names - {entry.name for entry in self.missing})
         if self.unchanged:
             share = f"{self.unchanged} of {plural(len(self.all), 'source')}"
             print(f"{share} unchanged, not converted again")
 
-    def _undo(self, size: int) -> None:
-        """Truncates sources.jsonl to its earlier `size` after a command that converted nothing.
-
-        This keeps a mistaken command from changing the training/validation split.
-        """
-        os.truncate(self._record, size)
-        if not size:
-            self._record.unlink()
-
-    def save(self, source: Source | None = None) -> None:
-        """Appends the entries that have changed to sources.jsonl. source: save only its entry."""
-        entries = [source.entry] if source else self.entries.values()
-        hashes = {entry.name: hash(repr(vars(entry))) for entry in entries}
-        changed = [name for name in hashes if hashes[name] != self._saved.get(name)]
-        append_lines(self._record, (vars(self.entries[name]) for name in changed))
-        self._saved |= hashes
-
-    def _report_names(self) -> None:
-        folder = self.outputs.folder
-        changed = (it for it in self.all if not it.earlier or it.earlier.given != it.given)
-        renamed = [it for it in changed if it.name != it.given]
-        kept = [f"{it.given} as {it.name}" for it in renamed if it.earlier]
-        if kept:
-            print(f"{folder}: renamed sources keep their names: {some_of(kept)}")
-        new = [f"{it.given} as {it.name}" for it in renamed if not it.earlier]
-        if new:
-            print(f"{folder}: stored under other names, because theirs are taken: {some_of(new)}")
+    def _write_mark(self, names: set[str]) -> None:
+        if names:
+            write_whole(self._mark, (f"{json.dumps(name)}\n".encode() for name in sorted(names)))
+        else:
+            self._mark.unlink(missing_ok=True)
 
     def report_missing(self, fate: str = _STAYING) -> None:
         """Warns about sources that have disappeared but still have converted samples.
@@ -506,69 +400,30 @@ class Sources:
         warn_of_one_recording(divided)
 
 
-def _read_files(source: Source, earlier: Mapping[str, list]) -> None:
-    files = {**source.images, **source.others}
-    is_large = len(files) >= 100  # for a stereo pair, a progress bar costs more than the reading
-    for key in progress_bar(files, source.given, unit="file", delay=1) if is_large else files:
-        source.entry.files[key] = _fingerprint(files[key], earlier.get(key))
-    source.entry.images = [image for image in map(source.image_id, source.images) if image]
+def _copy(entry: Entry, **changes: Any) -> Entry:
+    values: dict[str, Any] = vars(entry) | {"notes": dict(entry.notes)} | changes
+    return Entry(**values)
+
+
+def _image_id(entry: Entry, key: str) -> int | None:
+    size, _, value = entry.files.get(key, (0, 0, 0))
+    return size << 32 | value if size else None
 
 
 def _fingerprint(path: Path | str, earlier: list | None) -> list:
     """Returns [size, time, checksum] of a file, which may be inside a packed data set.
 
-    Returns zeros for an unreadable file; the conversion reports the error later.
+    Returns zeros for a missing file; the conversion reports that later.
     """
-    with suppress(OSError):
-        return fingerprint(path, earlier)
-    with suppress(OSError, ValueError):
+    try:
+        if not packed_at(path)[0]:
+            return fingerprint(path, earlier)
         content = storage.read_bytes(path)
-        return [len(content), 0, zlib.crc32(content)]
-    return [0, 0, 0]
-
-
-def _share(source: Source, entry: Entry) -> float:
-    """Returns the fraction of images that `source` and `entry` have in common.
-
-    The denominator is the most that they could have in common, because --stride may have changed.
-    Above 0.5, the two count as the same recording.
-    """
-    images = set(source.entry.images)
-    known = {size << 32 | value for size, value in entry.contents()}.union(entry.images)
-    same_names = len(source.images.keys() & entry.files.keys())
-    possible = min(len(images), len(set(entry.images)), same_names or len(images))
-    share = min(len(images & known) / possible, 1.0) if possible else float(not entry.images)
-    return share if share > 0.5 else _share_left(source, entry)
-
-
-def _share_left(source: Source, entry: Entry) -> float:
-    """Returns the fraction of the images of `entry` that `source` still has.
-
-    Images that are on disk but are not being converted now, as with a larger --stride, count too.
-    To find them, only files with the name of a missing image are read.
-    """
-    images = set(entry.images)
-    missing = images.difference(source.image_id(key) for key in source.images)
-    for key, earlier in entry.files.items() if missing else ():
-        image = earlier[0] << 32 | earlier[2]
-        path = source.skipped.get(key) or source.path / key
-        if image in missing and storage.is_file(path):
-            size, _, value = _fingerprint(path, earlier)
-            missing.discard(size << 32 | value)
-    return 1 - len(missing) / len(images) if images else 1.0
-
-
-def _has_same_frames(source: Source, before: Entry) -> bool:
-    if before.lists_skipped and set(before.images).issuperset(source.entry.images):
-        return _share_left(source, before) == 1
-    return before.images in ([], source.entry.images)
-
-
-def _most_similar(source: Source, entries: Iterable[Entry]) -> Entry | None:
-    """Returns the entry most similar to `source`, or None unless over half the images match."""
-    rank = lambda entry: (_share(source, entry), entry.given == source.given, not entry.is_missing)
-    best = max(entries, key=rank, default=None)
-    return best if best and best.images and rank(best)[0] > 0.5 else None
+    except OSError as error:
+        if is_io_error(error):
+            raise
+        return [0, 0, 0]
+    return [len(content), 0, zlib.crc32(content)]
 
 
 # ------------------------------------------------------------------------------ held out

@@ -1,4 +1,4 @@
-"""Code shared by the five infer.py scripts: option warnings, progress, and resuming inference.
+"""What the five infer.py share: options, skipping finished inputs, failures and the 3-D view.
 
 If a prediction fails, infer.py reports the input, keeps any earlier results for it, and ends with
 an error code. In a video, lbm saves the tracks computed so far, moge skips the failed frames, and
@@ -10,22 +10,71 @@ import os
 import signal
 import sys
 import threading
-from argparse import Namespace
+from argparse import ArgumentParser, Namespace
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from functools import partial
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TypeVar
 
 import torch
+from tqdm import tqdm
 
 from .. import dist, scope, system
 from ..bars import progress_bar
 from ..dist import exit_interrupted
 from ..draw import show_points
-from ..files.outputs import Item, Outputs
+from ..errors import in_one_line
+from ..files.outputs import Item, Outputs, unstaged
+from ..gpu import DEVICES
+from ..weights import INFER_NAMES
 
 T = TypeVar("T")
+
+
+@dataclass(eq=False, kw_only=True)
+class Work:
+    """An input on its way through reading, the network and writing. After a fault, the later steps
+    pass it on. Each infer.py adds its own fields.
+    """
+
+    outputs: list[tuple[Outputs, Item]] = field(default_factory=list)  # those of --out come last
+    lines: list[str] = field(default_factory=list)  # to print
+    faults: list[str] = field(default_factory=list)
+
+
+W = TypeVar("W", bound=Work)
+
+
+def add_weights_options(parser: ArgumentParser, *aliases: str, onnx: str = "") -> None:
+    """Adds --checkpoint, with its `aliases`, and --onnx. onnx: the end of that option's help."""
+    add = parser.add_mutually_exclusive_group().add_argument
+    add("--checkpoint", *aliases, default="base", help=INFER_NAMES)
+    add("--onnx", help=f"run an ONNX file from export.py instead{onnx}")
+
+
+def add_device_options(parser: ArgumentParser, amp: str | None, about: str = "") -> None:
+    """Adds --device and --amp. amp: its default. about: that default in words, if it is None."""
+    parser.add_argument("--device", help=DEVICES)
+    words = f"mixed precision on a GPU; default: {about or amp}"
+    parser.add_argument("--amp", default=amp, choices=["off", "on", "bf16", "fp16"], help=words)
+
+
+def reported(done: Iterable[W], failed: list[str]) -> Iterator[W]:
+    """Yields finished inputs, after printing their lines and adding their faults to `failed`."""
+    for work in done:
+        for line in work.lines:
+            tqdm.write(unstaged(line))
+        outputs, item = work.outputs[-1]
+        failed += [outputs.with_earlier(item, unstaged(fault)) for fault in work.faults]
+        yield work
+
+
+def raise_failures(failed: Sequence[str], count: int, unit: str) -> None:
+    """Ends a command with one error for those of its `count` inputs that have failed."""
+    if failed:
+        share = f"{len(failed)} of {count} {unit}s failed: " if count > 1 else ""
+        raise ValueError(share + in_one_line(failed))
 
 
 def tell_unused(unused: dict[str, str], where: str = "") -> None:
@@ -55,17 +104,11 @@ def interruptible(line: str) -> Iterator[None]:
     before = signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         yield
-    except KeyboardInterrupt as error:  # `naming_earlier` may have given it a message
-        print(f"interrupted: {line}{error}", file=sys.stderr, flush=True)
+    except KeyboardInterrupt:
+        print(f"interrupted: {line}", file=sys.stderr, flush=True)
         exit_interrupted(scope.current())
     finally:
         signal.signal(signal.SIGTERM, before)
-
-
-def about_unfinished(outputs: Iterable[tuple[Outputs, Item]]) -> str:
-    """Returns a note for the Ctrl-C message if any input has results from an earlier run, or ""."""
-    has_earlier = any(folder.files_of(item) for folder, item in outputs)
-    return "; unfinished inputs keep the results of an earlier run" if has_earlier else ""
 
 
 def digest_of(
@@ -87,20 +130,6 @@ def digest_of(
     return digest.hexdigest()[:16]
 
 
-def job_of(args: Namespace, files: Iterable[str | Path], ignored: Sequence[str] = ()) -> str:
-    """Returns one hash of the options and all `files`, as earlier versions stored with results.
-
-    It lets a rerun recognize the results of those versions, see `Outputs.former_jobs`.
-    """
-    ignored = ["out", "overwrite", "device", *ignored]
-    options = {name: value for name, value in vars(args).items() if name not in ignored}
-    digest = hashlib.sha256(repr(options).encode())
-    for file in files:
-        status = os.stat(file) if os.path.exists(file) else None
-        digest.update(repr((str(file), status and (status.st_size, status.st_mtime_ns))).encode())
-    return digest.hexdigest()[:16]
-
-
 def remaining(outputs: dict[T, list[tuple[Outputs, Item]]], unit: str) -> list[T]:
     """Returns the inputs that this rank has to process.
 
@@ -108,7 +137,7 @@ def remaining(outputs: dict[T, list[tuple[Outputs, Item]]], unit: str) -> list[T
     all are processed again.
     outputs: {input: [(output folder, the input's files in it), ...]}.
     """
-    is_done = lambda pairs: all(folder.progress(item) == "done" for folder, item in pairs)
+    is_done = lambda pairs: all(folder.is_done(item) for folder, item in pairs)
     left = [key for key, pairs in outputs.items() if not is_done(pairs)]
     if left and len(left) < len(outputs) and dist.is_main():
         done = f"{len(outputs) - len(left)} of {len(outputs)} {unit}s are done"
@@ -132,26 +161,10 @@ def write_points(folder: str | Path, scenes: dict[str, tuple]) -> None:
         return
     from torch.utils.tensorboard import SummaryWriter  # takes a second to import
 
-    # Overwriting is safe, as only this function writes such file names. The names contain a
-    # timestamp, so replacing a file means deleting the old one.
-    outputs = Outputs(folder, "infer.py", overwrite=True, say=lambda line: None)
+    outputs = Outputs(folder, "infer.py")
     for tag, scene in scenes.items():
         ending = f".{hashlib.sha256(os.fsencode(tag)).hexdigest()[:8]}.points"
-        item = Item(f"points of {tag}", (), [f"events.out.*{ending}"], is_disposable=True)
+        item = Item(f"points of {tag}", is_disposable=True)  # TensorBoard would show .set_aside/
         with outputs.staging(item) as stage, SummaryWriter(stage, filename_suffix=ending) as board:
             show_points(board, 0, tag, *scene)
-
-    # Earlier versions wrote all tags into one file
-    former = Item("points", unrecorded=partial(_unrecorded_points, Path(folder)))
-    content = b"".join(Path(folder, name).read_bytes() for name in outputs.files_of(former))
-    if any(os.fsencode(f"{tag}_VERTEX") in content for tag in scenes):
-        Outputs(folder, "infer.py").remove(former)  # it says what it sets aside
     print(f"view the 3-D points with: {system.command('tensorboard', '--logdir', Path(folder))}")
-
-
-def _unrecorded_points(folder: Path) -> Iterator[str]:
-    """Yields the event files in `folder` that begin with a point cloud. Training logs never do."""
-    for path in folder.glob("events.out.*"):
-        with open(path, "rb") as file:
-            if path.suffix != ".points" and b"_VERTEX" in file.read(512):
-                yield path.name

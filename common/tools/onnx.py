@@ -32,7 +32,8 @@ from torch import Tensor, nn
 
 from .. import system
 from ..bars import phase
-from ..files.outputs import InTheWay, check_file, replacing
+from ..files.disk import replacing
+from ..files.outputs import InTheWay, check_file
 from ..tensors import placeholder_advice
 
 OPSET = 18

@@ -6,6 +6,7 @@ float32, also into a 16-bit or official copy of the initial weights. With an ada
 """
 
 import argparse
+import html
 import json
 import os
 import re
@@ -22,9 +23,8 @@ from torch import Tensor
 from .. import __version__, hub, lora, provenance
 from ..config import parser
 from ..errors import plural
-from ..files.disk import tell_once
-from ..files.outputs import Item, Outputs, add_overwrite, check_file, replacing
-from ..files.set_aside import SET_ASIDE
+from ..files.disk import replacing, tell_once
+from ..files.outputs import SET_ASIDE, Item, Outputs, add_overwrite, check_file
 from ..provenance import UNKNOWN, Origin, Provenance, is_unchanged, licence_title, origins_in
 from ..provenance import strictest
 from ..system import command
@@ -116,10 +116,10 @@ def without_paths(settings: Any, key: str = "") -> Any:
 
 # ------------------------------------------------------------------------------ card
 # It lists the scores, all weights that the model derives from, and settings for the official code.
-# To trace a run of plain.py, its initial weights must still be at their original path. The licence of
-# third-party weights is read from the README.md beside them, which `hf download` fetches. The licence
-# texts are written to the folder's LICENSE file. An edited card is never replaced. No file of the
-# folder contains a local path, and .written/ need not be uploaded.
+# The licence of
+# third-party weights is read from the README.md beside them, which `hf download` fetches. The
+# licence texts are written to the folder's LICENSE file. An edited card is never replaced. No file
+# of the folder contains a local path, and .written/ need not be uploaded.
 
 # A note with this prefix replaces the card's loading instructions and notes for the official code
 CANNOT_LOAD = "WARNING: the official code cannot load these weights"
@@ -223,7 +223,13 @@ def _title_and_factor(key: str, measures: Sequence[Any]) -> tuple[str, float]:
     for it in measures:
         if f"/{key}".endswith(f"/{it.name}"):
             return key.removesuffix(it.name).replace("/", ": ") + it.heading, it.factor
-    return f"`{key}`", 1
+    return key, 1
+
+
+def _as_text(cell: str) -> str:
+    """Escapes a user's name for a set or a metric, so that it stays text in a Markdown table."""
+    escaped = re.sub(r"[\\`*\[\]]|\b_|_\b", r"\\\g<0>", " ".join(cell.split()))
+    return html.escape(escaped, quote=False).replace("|", "&#124;")
 
 
 def _score_blocks(scores: dict[str, Any], measures: Sequence[Any]) -> list[str]:
@@ -244,7 +250,7 @@ def _score_blocks(scores: dict[str, Any], measures: Sequence[Any]) -> list[str]:
             first = found["before"].get(key)
             before = "" if first is None else f"{factor * first:.4g}"
             cells = [_SETS.get(name, name), samples, title, before, f"{factor * score:.4g}"]
-            rows.append(f"| {' | '.join(cells)} |")
+            rows.append(f"| {' | '.join(map(_as_text, cells))} |")
     way = scores.get("settings", "without refinement")
     words = f"Validation results for {weights}, {way}. These are not benchmarks."
     if "reference" in scores["sets"]:
@@ -367,8 +373,7 @@ def save(path: Path, weights: dict[str, Tensor], metadata: dict, content: dict) 
 def refuse_run(folder: Path) -> None:
     """Raises ValueError if `folder` holds a run's checkpoints.
 
-    Passing that folder as weights must keep loading those checkpoints, but an exported
-    model.safetensors would take precedence over them.
+    As weights, that folder would mean those checkpoints, and not the export.
     """
     if find_checkpoint(folder) or find_best(folder):
         raise ValueError(f"{folder} contains a run's checkpoints: choose another folder")
@@ -396,9 +401,8 @@ def finish(args: argparse.Namespace, system: System, loading: str, notes: Sequen
         for origin in provenance.without_text(origins):
             link = f" ({origin['license_link']})" if "license_link" in origin else ""
             remedy = f"add a copy to {args.output} as a LICENSE file before you share it"
-            print(
-                f"WARNING: no licence text found for {provenance.licence_title(origin)}{link}: {remedy}"
-            )
+            fault = f"no licence text found for {provenance.licence_title(origin)}{link}"
+            print(f"WARNING: {fault}: {remedy}")
     if not provenance.is_unchanged(args.provenance):
         private = ["--exclude", f"{SET_ASIDE}/*"] if (args.output / SET_ASIDE).exists() else []
         print(f"To publish: {command('hf', 'upload', 'OWNER/NAME', args.output, *private)}")

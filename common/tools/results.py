@@ -30,8 +30,9 @@ from typing import Any
 import torch
 
 from .. import config, dist, system
-from ..files.cells import escaped
-from ..files.outputs import check_file, replacing
+from ..files.disk import replacing
+from ..files.outputs import check_file
+from ..files.tables import escaped
 
 Scores = dict[str, dict[str, float]]  # {column of the table: {metric: value}}
 
@@ -214,3 +215,12 @@ def write_results(path: str | Path, content: dict, rows: list[dict]) -> None:
 
 def _cell(value: object) -> object:
     return escaped(str(value)) if isinstance(value, str | Path) else value
+
+
+def report(out: Path | None, content: dict, rows: list[dict], compared: dict | None) -> None:
+    """Ends an eval.py: writes its --out, and prints a benchmark's `Benchmark.result`."""
+    if out:
+        write_scores(out, content, rows, compared)
+        print(out)
+    if compared:
+        print(comparison(compared))

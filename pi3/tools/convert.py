@@ -24,7 +24,7 @@ import torch
 from torch import Tensor
 
 from common import dist, provenance
-from common.files.outputs import replacing
+from common.files.disk import replacing
 from common.tensors import save_safetensors
 from common.tools import publish
 

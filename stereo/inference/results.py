@@ -2,37 +2,29 @@
 
 from argparse import Namespace
 from collections.abc import Callable
-from functools import partial
 from pathlib import Path
 
 import numpy as np
 from scipy.spatial import cKDTree  # pyright: ignore[reportAttributeAccessIssue]
 
 from common.draw import colorize, sheet
-from common.files.depth import encode_kitti, masked
-from common.files.disk import blame
-from common.files.images import read_png16, write_png16
+from common.files.depth import masked
+from common.files.images import write_png16
 from common.files.outputs import Item, Outputs, content_of
 from common.images import write_image, write_ply
 from common.tools.inference import digest_of
 
 from ..draw import disparity_limits, unproject
-from ..formats.codes import encode_pfm, read_disparity
+from ..formats.codes import encode_kitti, encode_pfm
 from ..formats.layouts import Pair
 
 Scene = tuple[np.ndarray, np.ndarray, list[np.ndarray]]  # points, colours and poses
 
-_CODECS = {"pfm": "pfm", "png": "div:256", "npz": ""}  # {--format: codec for `read_disparity`}
-# Groups of options to exclude from digests. _FILES name input files, _FORMATS choose what is
-# written, and _CAMERA change only depth and points
-_FILES = ("images", "left", "right", "intrinsics")
-_FORMATS = ("labels", "format", "get_pc", "low_memory")
-_FORMATS += ("z_far", "denoise_cloud", "denoise_nb_points", "denoise_radius")
-_CAMERA = ("intrinsics_size", "camera", "baseline", "remove_invisible")
+_FILES = ("images", "left", "right", "intrinsics")  # options that name inputs, not part of a job
 
 
 def check_outputs(
-    args: Namespace, pairs: list[Pair], pixels: int, job: str, weights: str | Path | None = None
+    args: Namespace, pairs: list[Pair], pixels: int, weights: str | Path
 ) -> dict[Pair, list[tuple[Outputs, Item]]]:
     """Checks that the results can be written. Returns {pair: [(output folder, its files), ...]}.
 
@@ -40,24 +32,18 @@ def check_outputs(
     not write would be overwritten, or if the disk is too full.
 
     pixels: the total over all pairs, to estimate the disk space.
-    job: a single hash of the options and all input files, as earlier versions recorded it.
-    weights: the weights file. If given, each pair's hash uses it instead of `job`, and so does not
-        depend on the other pairs.
     """
     inputs = [*(file for pair in pairs for file in (pair.left, pair.right)), args.intrinsics]
     results = Outputs(args.out, "stereo/infer.py", inputs, args.overwrite)
-    results.former_jobs = [job]
-    items = [_item(args, pair, weights or job) for pair in pairs]
+    items = [_item(args, pair, weights) for pair in pairs]
     results.check(items)
     least = 4 * (args.format == "pfm") + 4 * bool(args.intrinsics)  # bytes per pixel
-    likely = 5 + (4 + 15 * bool(args.get_pc)) * bool(args.intrinsics)
     remedy = f"use --get_pc 0 or --format {'npz' if args.x_offset else 'png'}"
-    results.check_space(items, least * pixels, likely * pixels, remedy)
+    results.check_space(items, least * pixels, remedy)
     written = {pair: [(results, item)] for pair, item in zip(pairs, items, strict=True)}
     if args.labels:
         labels = Outputs(args.labels, "stereo/infer.py", inputs, args.overwrite, "--labels")
-        labels.former_jobs = [job]
-        items = [_labels_item(args, pair, it.job) for pair, it in zip(pairs, items, strict=True)]
+        items = [_labels_item(pair, it.job) for pair, it in zip(pairs, items, strict=True)]
         labels.check(items)
         for pair, item in zip(pairs, items, strict=True):
             written[pair].insert(0, (labels, item))
@@ -155,51 +141,13 @@ def _item(args: Namespace, pair: Pair, weights: str | Path) -> Item:
     files = [f"{name}.{args.format}", f"{name}_disparity.jpg"]
     if args.intrinsics:
         files += [f"{name}_depth.npy"] + [f"{name}.ply"] * bool(args.get_pc)
-    inputs = [weights, pair.left, pair.right]
-    job = digest_of(args, [*inputs, args.intrinsics], _FILES)
-    disparity = digest_of(args, inputs, _FILES + _FORMATS + _CAMERA)
-    camera = digest_of(args, [args.intrinsics], _FILES + _FORMATS) if args.intrinsics else ""
-    origins = {f"{name}.{kind}": disparity for kind in _CODECS}
-    origins |= dict.fromkeys([f"{name}_depth.npy", f"{name}.ply"], disparity + camera)
-    return Item(name, files, (), partial(_unrecorded, args.out, name), job=job, origins=origins)
+    job = digest_of(args, [weights, pair.left, pair.right, args.intrinsics], _FILES)
+    return Item(name, files, job=job)
 
 
-def _unrecorded(out: Path, name: str) -> list[str]:
-    """Lists the result files of older versions, which kept no record of their outputs.
-
-    Of several disparity files, picks the one whose modification time is closest to the preview's.
-    """
-    written = (out / f"{name}_disparity.jpg").stat().st_mtime
-    maps = [path for kind in _CODECS if (path := out / f"{name}.{kind}").exists()]
-    maps = [path for path in maps if path.suffix != ".png" or _is_kitti(path)]
-    nearest = min(maps, key=lambda path: abs(path.stat().st_mtime - written))
-    return [f"{name}_disparity.jpg", nearest.name, f"{name}_depth.npy", f"{name}.ply"]
-
-
-def _is_kitti(path: Path) -> bool:
-    values, _ = read_png16(path)
-    return values.dtype == np.uint16 and values.ndim == 2
-
-
-def _labels_item(args: Namespace, pair: Pair, job: str) -> Item:
+def _labels_item(pair: Pair, job: str) -> Item:
     name = pair.name
     files = [f"{part}/{name}.png" for part in ("left/rgb", "right/rgb", "left/disparity")]
-
-    def unrecorded() -> list[str]:
-        """Lists the label files of older versions, which kept no record of their outputs.
-
-        Labels are recognized by their disparities, which equal those of the result in --out.
-        """
-        path = args.out / _unrecorded(args.out, name)[1]
-        codec = _CODECS[path.suffix[1:]]
-        with blame(path):
-            result = read_disparity(path, codec) if codec else np.load(path)["disparity"]
-        labels = read_disparity(args.labels / files[2], "fsd")
-        difference = np.abs(labels - args.x_offset - result)[(labels > 0) & (result > 0)]
-        is_same = difference.max() < 0.01 if difference.size else not labels.any()
-        return files if is_same else []
-
-    # Also claim these names: training would pair such leftover files with the new ones
-    others = [f"{side}/rgb/{name}.jpg" for side in ("left", "right")]
-    others.append(f"right/disparity/{name}.png")
-    return Item(name, files + others, (), unrecorded, pair.left, job, content=content_of(pair.left))
+    # Training would pair such leftover files with the new ones
+    files += [f"left/rgb/{name}.jpg", f"right/rgb/{name}.jpg", f"right/disparity/{name}.png"]
+    return Item(name, files, job=job, source=pair.left, content=content_of(pair.left))

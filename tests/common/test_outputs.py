@@ -15,7 +15,8 @@ import runs
 import torch
 
 from common.tools.inference import write_points
-from common.files.outputs import InTheWay, Item, Outputs, check_file, replacing
+from common.files.outputs import InTheWay, Item, Outputs, check_file
+from common.files.disk import replacing
 
 ITEM = Item("a", ["a.txt", "maps/a.txt"])
 

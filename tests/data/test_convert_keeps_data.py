@@ -24,7 +24,7 @@ from test_pi3_data import write_scannet
 
 from common.files import disk
 from common.files import outputs
-from common.files.disk import locked
+from common.files.outputs import locked
 from common.images import write_image
 from common import options
 from common import system as platform
