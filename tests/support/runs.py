@@ -89,11 +89,8 @@ def script(*words, code: int = 0, cwd: Path = ROOT) -> str:
     """As `run`, but in this process, which saves the 0.1 s of a fork: run a file, or with -m a
     module, from its first line to its end and return its output.
     """
-    from common.files import copies
     from common import system
 
-    copies.checked.clear()  # as in a new process
-    copies.printed.clear()
     signals = {number: signal.getsignal(number) for number in system.stop_signals()}
     argv, first, folder = sys.argv, sys.path[0], os.getcwd()
     output = io.StringIO()
