@@ -59,7 +59,7 @@ def held_out_row(
     out: dict[str, np.ndarray], truth: dict[str, np.ndarray], frames: Sequence[int]
 ) -> list[np.ndarray]:
     """The COLUMNS of a validation sample: up to four views, and all cameras. out, truth: see
-    eval.py's `truth_of`. frames: the numbers of the views.
+    validation.py's `truth_of`. frames: the numbers of the views.
     """
     count = min(len(frames), 4)
     true = truth["depth"]

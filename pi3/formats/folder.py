@@ -27,6 +27,8 @@ AXES = {
     "ros": FLIPPED @ TURNED,  # forward, left, up
 }
 DIRECTIONS = ("camera_to_world", "world_to_camera")
+# The arguments of `RGBDFolder` that eval.py and tools/data.py have as options
+FOLDER_OPTIONS = ("depth_scale", "pose_scale", "poses", "axes", "half_pixel", "camera")
 SKEW = 0.01  # largest harmless skew, as a fraction of fx; training ignores skew
 
 

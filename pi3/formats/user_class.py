@@ -40,7 +40,6 @@ from .folder import check_form, to_opencv, without_scale
 from .samples import BATCH_KEYS
 
 _FLAGS = ("has_depth", "has_normals", "in_metres")
-_OFTEN_MISNAMED = ("valid_mask", "is_metric", "sky", "intrinsics")
 _FAR = 500  # metres: a larger median depth suggests another unit
 _UNSET = {"mask_bg": "rand", "frame_window": 80}  # non-null defaults of options for file readers
 
@@ -98,7 +97,7 @@ class UserClass(sampling.Reader):
         self.indices: Sequence[int] = range(len(self.source))  # indices into the user's data set
         self._flags: tuple[int, dict[str, bool]] = (-1, {})  # (item, flags) of the last frame read
         self._lengths: dict[int, int] = {}  # {user's index: frame count} of the probed sequences
-        self.probed = self.source.probe(self._probe, _OFTEN_MISNAMED)  # flags per probed sequence
+        self.probed = self.source.probe(self._probe)  # flags per probed sequence
 
     def _probe(self, item: int) -> dict[str, bool]:
         count = self.source.frame_count(item)

@@ -36,10 +36,11 @@ from common.images import read_image
 from common.tools.results import check_results
 
 from ..augment import nearest
-from ..eval import PAIRS, predict_scene, report, score_all
-from ..inference.network import finite_views
+from ..eval import report, score_all
+from ..inference.network import finite_views, predict_scene
 from ..metrics import pose_accuracy, relative_pose_errors
 from ..model import PATCH, Pi3
+from ..training.validation import PAIRS
 from ..weights import file_of, load_model
 
 TRUTH_WIDTH = 518  # of the depth maps that are compared

@@ -28,8 +28,8 @@ from common.files.disk import replacing
 from common.tensors import save_safetensors
 from common.tools import publish
 
-from ..eval import HEAD_LOSSES, table_measures
 from ..model import Pi3, Pi3X
+from ..training.validation import HEAD_LOSSES, table_measures
 from ..weights import file_of
 
 # Arguments that only matter in training, and those that `_differences` has a line of its own for

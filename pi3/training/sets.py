@@ -13,12 +13,13 @@ from common.workspace import Workspace
 from ..dataset import Mixture, describe_short_sequences, open_data, opened_sequences, replay_reader
 from ..dataset import root_of, training_data, with_held_out
 from ..draw import COLUMNS, ERROR_LIMIT, ROW_HEIGHT
-from ..eval import FOLDER_OPTIONS, changing_first, table_measures, validate
 from ..formats import agreement
+from ..formats.folder import FOLDER_OPTIONS
 from ..model import Pi3
 from ..nets.segformer import SegFormer
 from ..readers import depth_flags
 from .pi3x_conditions import with_conditions
+from .validation import changing_first, table_measures, validate
 
 _SHEET = Sheet(COLUMNS, height=ROW_HEIGHT, error_limit=ERROR_LIMIT)
 
