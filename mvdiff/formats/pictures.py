@@ -7,7 +7,7 @@ import numpy as np
 from PIL import Image, ImageOps
 
 from common.files import storage
-from common.images import read_image
+from common.files.images import read_image
 
 FILES = {"color": "rgb", "normal": "normals"}
 ENDINGS = ("png", "webp", "jpg", "jpeg", "PNG", "WEBP", "JPG", "JPEG")

@@ -1,12 +1,11 @@
 """Identifies the source images of an object, for rendered, prepared and cached objects."""
 
-import os
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 
-from common.files import copies, storage
+from common.files import storage
 from common.files.packed import address_of, packed_at
 from common.overlap import Image, ImageId, id_of, load_ids
 from common.user_data import is_class
@@ -32,24 +31,13 @@ def first_images(source: object, names: Iterable[str]) -> Iterator[Image | None]
     return (source.path(name, "rgb", "front") for name in names)
 
 
-def pattern_of(root: str | Path) -> str:
-    """Returns a regular expression that matches the objects' image or array files in `root`."""
-    if storage.is_file(Path(root, RECORD)):
-        return r"[^/]+\.npy"
-    return r"(.+/)?(rgb|normals|mask)_000_[^/]+"
-
-
 def check_cache(cache: Cache, root: str | None, names: Sequence[str]) -> None:
     """Checks that `cache` was made from the objects in `root`.
 
     Raises ValueError for a certain mismatch and warns about a likely one. A `root` that is not
     available on this machine passes the check.
     """
-    if root and is_class(root):
-        sources = copies.sources_of(cache.folder)
-        if sources and Path(os.path.realpath(root)) not in sources:
-            copies.tell(f"WARNING: {cache.root} was made from {sources[-1]}, not {root}: {REMEDY}")
-    elif root and ("://" not in address_of(root) or packed_at(root)[0]):
+    if root and not is_class(root) and ("://" not in address_of(root) or packed_at(root)[0]):
         _check_objects(cache, storage.open_root(root), names)
 
 
@@ -68,8 +56,6 @@ def _check_objects(cache: Cache, root: Path, names: Sequence[str]) -> None:
     fault = f"the cache {cache.root} was made from different objects than {root} contains"
     if None not in cached and any(_ids_in(root, present)):
         raise ValueError(f"{fault}: pass the folder it was made from as --data, or {REMEDY}")
-    if present and set(present).isdisjoint(names):
-        copies.tell(f"WARNING: {fault}, judging by their names: {REMEDY}")
 
 
 def _ids_in(root: Path, names: Sequence[str]) -> Iterator[ImageId | None]:

@@ -9,8 +9,8 @@ from PIL import Image
 from torch import Tensor
 
 from common.draw import sheet
+from common.files.images import write_image
 from common.files.outputs import Item, unstaged
-from common.images import write_image
 
 from ..draw import to_uint8
 from ..formats.pictures import FILES
@@ -24,28 +24,11 @@ _VIEWS += ("normals/normals_000_*.png", "masked_colors/rgb_000_*.png")
 _MESH = ["mesh.ply", "turntable.png"]
 
 
-def item_of(out: Path, name: str, with_mesh: bool, origin: str = "") -> Item:
-    """Lists the output files in OUT/NAME as an `Item`.
-
-    origin: a hash of the inputs that the views are generated from.
-    """
+def item_of(name: str, with_mesh: bool = False) -> Item:
+    """Lists the output files in OUT/NAME as an `Item`."""
     patterns = [f"{glob.escape(name)}/{pattern}" for pattern in _VIEWS]
-
-    def unrecorded() -> list[str]:
-        """Lists the result files of older versions, which kept no record of their outputs.
-
-        Results are recognized by grid.png, which renderings do not have.
-        """
-        if not (out / name / "grid.png").exists():
-            return []
-        views = [path for pattern in patterns for path in out.glob(pattern)]
-        others = [f"{name}/{file}" for file in ("grid.png", *_MESH)]
-        return others + [path.relative_to(out).as_posix() for path in views]
-
-    mesh = [f"{name}/{file}" for file in _MESH]
-    files = [f"{name}/grid.png"] + mesh * with_mesh
-    origins = dict.fromkeys(mesh, origin) if origin else {}
-    return Item(name, files, patterns, unrecorded, origins=origins)
+    files = [f"{name}/{file}" for file in ["grid.png", *_MESH * with_mesh]]
+    return Item(name, files, patterns)
 
 
 def write_views(

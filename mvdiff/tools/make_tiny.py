@@ -12,7 +12,6 @@ weights here: it starts from scratch.
 import math
 import sys
 import time
-from functools import partial
 from importlib.util import spec_from_file_location
 from itertools import product
 from pathlib import Path
@@ -30,7 +29,6 @@ from torch import Tensor, nn
 from common import config, data, dist
 from common.errors import plural
 from common.files.outputs import Item, Outputs, add_overwrite
-from common.files.storage import read_json
 
 from ..augment import compose
 from ..dataset import MultiViewDataset
@@ -177,12 +175,6 @@ def train_decoder(vae: AutoencoderKL, images: Tensor, minutes: float) -> None:
         step += 1
 
 
-def _unrecorded(out: Path) -> list[str]:
-    """The files of an earlier call: this image encoder, and no UNet that was trained with it."""
-    is_trained = any(path.suffix != ".json" for path in (out / "unet").iterdir())
-    return [] if is_trained or read_json(out / _WRITTEN[0]) != CLIP else _WRITTEN
-
-
 def main() -> None:
     parser = config.parser(__doc__)
     parser.add_argument("--data", required=True, help="folder written by `python -m synth mvdiff`")
@@ -193,7 +185,7 @@ def main() -> None:
     add_overwrite(parser)
     args = parser.parse_args()
     outputs = Outputs(args.out, "make_tiny.py", [args.data], args.overwrite)
-    item = Item("autoencoder", _WRITTEN, unrecorded=partial(_unrecorded, args.out))
+    item = Item("autoencoder", _WRITTEN)
     outputs.check([item])
 
     torch.manual_seed(0)

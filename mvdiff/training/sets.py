@@ -19,13 +19,13 @@ from common.workspace import Workspace
 from ..baselines import face_camera
 from ..dataset import MultiViewDataset, open_data, read_pictures, training_data, with_held_out
 from ..draw import draw_object
-from ..eval import MEASURES, evaluate, named_pictures, validate
 from ..inference import settings
 from ..model import Frozen, Sampler, UNet, sampler
 from ..nets.host import eval_mode
 from ..readers import count_objects
 from ..weights import first_unet, folder_of, read_trained, stored_config
 from .pipeline import Pipeline
+from .validation import MEASURES, evaluate, named_pictures, validate
 
 Shown = dict[str, MultiViewDataset]  # the objects to sample, by their tag in TensorBoard
 _CAPTION = "input, samples; ground truth below"
