@@ -1,5 +1,6 @@
 """Photographs as textures: projected through an object along one axis, with mirrored tiling."""
 
+import hashlib
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import cache
@@ -7,7 +8,7 @@ from pathlib import Path
 
 import numpy as np
 
-from common.files.disk import content_digest, fingerprints
+from common.files.disk import checksum
 from common.files.frames import list_photographs
 from synth.texture import Material
 
@@ -27,7 +28,8 @@ def photo_settings(photos: Sequence[Path]) -> dict:
     """Returns the photographs' names and a hash of their contents, to store with the data set."""
     settings: dict = {"photos": [file.name for file in photos]}
     if photos:
-        settings["photo_digest"] = content_digest(fingerprints(Path(), map(str, photos)))
+        contents = [(file.stat().st_size, checksum(file)) for file in photos]
+        settings["photo_digest"] = hashlib.sha256(repr(contents).encode()).hexdigest()[:16]
     return settings
 
 

@@ -31,10 +31,7 @@ from bench import plan
 from bench.bench import _probe_step
 from bench.imagined_gpu import Probe, imagined, imagined_ranks, replace, start, to_gpu
 from bench.recipes import RECIPES, SMALL, configured_step, read_config, recipe_words
-from common import checkpoint
-from common import data
-from common import dist
-from common import validation
+from common import checkpoint, data, dist, validation
 from lbm.eval import MEMORY_SIZE
 from mvdiff.augment import compose
 from mvdiff.model import sampler

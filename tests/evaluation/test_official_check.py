@@ -25,9 +25,9 @@ from scipy.spatial.transform import Rotation
 
 import synth.mvdiff
 import synth.stereo
+from common.pretrained import ENCODER
 from common.tensors import save_safetensors
 from common.weights import NoRandomInit, read_weights
-from common.pretrained import ENCODER
 from lbm.model import LBM
 from mvdiff.weights import Networks
 from pi3.model import Pi3, Pi3X

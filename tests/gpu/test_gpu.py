@@ -26,8 +26,8 @@ from runs import checkpoint, difference, log_of, metrics, run
 from systems import NAMES, SYSTEMS, tiny_data
 from test_export import list_files, picture
 
-from common.tools.onnx import OnnxFile
 from common.images import write_image
+from common.tools.onnx import OnnxFile
 from pi3.nets.segformer import SegFormer
 
 slow = pytest.mark.slow

@@ -9,9 +9,8 @@ import torch
 from systems import SYSTEMS, tiny_data
 from runs import run, script
 
-from common import dist
+from common import dist, gpu
 from common.tools.onnx import OnnxFile
-from common import gpu
 
 CPU, CUDA = "CPUExecutionProvider", "CUDAExecutionProvider"
 

@@ -16,8 +16,8 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from common import dist
-from common.log import Logger
 from common.gpu import keeping_switches, set_tf32
+from common.log import Logger
 from common.skips import Skips
 from pi3.loss import camera_loss, normalise_truth
 from pi3.nets.geometry import make_poses

@@ -15,8 +15,8 @@ from runs import ROOT, checkpoint, same_end, script, section
 from safetensors.torch import save_file
 from systems import SYSTEMS, tiny_data
 
-from common.config import Config
 from common import hub
+from common.config import Config
 from common.encoders import dinov2_sizes, load_encoder, timm_name
 from moge.nets.dinov2 import DINOv2
 from moge.nets.timm_vit import IMAGENET_MEAN, IMAGENET_STD, TimmViT

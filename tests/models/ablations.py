@@ -71,9 +71,9 @@ from moge.baselines import ramp
 from mvdiff.augment import compose
 from mvdiff.baselines import face_camera
 from mvdiff.dataset import MultiViewDataset
-from mvdiff.eval import score_object
 from mvdiff.model import sampler
 from mvdiff.nets import attention
+from mvdiff.training.validation import score_object
 from stereo.tools.collage import collage
 from synth.__main__ import main as synth
 from synth.lbm import clip

@@ -9,8 +9,7 @@ from runs import ROOT
 from test_sections import parse
 
 from common import config
-from common.weights import read_tensors
-from common.weights import weights_digest
+from common.weights import read_tensors, weights_digest
 from stereo.baselines import refine
 from stereo.inference.network import choose_settings
 from stereo.metrics import training_metrics

@@ -18,12 +18,8 @@ from repetitions import long_only, one_of
 from runs import QUICK_START, ROOT
 from systems import NAMES, SYSTEMS, tiny_data
 
-from common import data
-from common import dist
+from common import data, dist, errors, memory, system
 from common.files.frames import result_names
-from common import memory
-from common import errors
-from common import system
 from moge import eval as moge_eval
 from moge.baselines import constant_plane
 
@@ -132,7 +128,7 @@ def test_memory_on_a_mac(monkeypatch):
     assert system.peak_memory() == 2_048_000_000 and system.free_main_memory() == math.inf
     monkeypatch.setattr(system, "sys", SimpleNamespace(platform="darwin"))
     monkeypatch.setattr(system.os, "sysconf", {"SC_PHYS_PAGES": 10**6, "SC_PAGE_SIZE": 16384}.get)
-    monkeypatch.setattr(memory, "read", lambda path: "")
+    monkeypatch.setattr(memory, "_text_of", lambda path: "")
     assert system.peak_memory() == 2_000_000 and memory.free_memory() == 8_192_000_000
     assert errors.is_exhausted(RuntimeError("DefaultCPUAllocator: not enough memory: you tried"))
 

@@ -167,8 +167,7 @@ runpy.run_module("trainers3d.lbm.infer", run_name="__main__", alter_sys=True)  #
 """
 GENERATE = """
 from pathlib import Path
-from trainers3d.common import log
-from trainers3d.common.training import replay
+from trainers3d.common import log, replay
 options = "--scenes 1 --val_scenes 0 --size 32x32"
 replay.folder_of("generated", Path("scenes"), log.Logger("."), "to try", "moge", options)
 """

@@ -10,8 +10,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
-from common import dist
-from common import stop
+from common import dist, stop
 
 held_step, *sys.argv = sys.argv[1:]
 seed_step = dist.seed_step

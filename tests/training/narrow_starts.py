@@ -9,6 +9,7 @@ import json
 import re
 import shutil
 from pathlib import Path
+from types import SimpleNamespace
 
 import huggingface_hub
 import torch
@@ -60,7 +61,9 @@ def isolate(monkeypatch, folder: Path) -> None:
     def download(repo: str, file: str, **_) -> str:
         path = folder / "hub" / repo / file
         if not path.is_file():
-            raise EntryNotFoundError(f"no stand-in for {repo}/{file}")
+            error = EntryNotFoundError(f"no stand-in for {repo}/{file}")
+            error.response = SimpleNamespace(status_code=404)
+            raise error
         return str(path)
 
     monkeypatch.chdir(folder)

@@ -6,8 +6,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from common import config
-from common import optim
+from common import config, optim
 from common.lora import add_lora
 from lbm import train as lbm_train
 from moge import train

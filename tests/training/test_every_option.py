@@ -11,8 +11,7 @@ from option_trials import BASELINES, TRIALS, Bench
 from runs import section
 from systems import NAMES
 
-from common import config
-from common import resume
+from common import config, resume
 from common.weights import matches
 
 pytestmark = pytest.mark.expensive

@@ -12,8 +12,8 @@ from short_runs import Tiny
 from systems import NAMES
 from torch import Tensor, nn
 
-from common.log import Logger
 from common import lora
+from common.log import Logger
 from moge.nets.dinov2 import PLAIN, REGISTERS, DINOv2
 from moge.nets.timm_vit import TimmViT
 

@@ -11,7 +11,7 @@ from short_runs import Tiny
 from systems import NAMES, tiny_data
 
 from common.bars import progress_bar
-from mvdiff.eval import summary
+from mvdiff.training.validation import summary
 from mvdiff.eval import table as mvdiff_table
 from mvdiff.readers import spread_over_meshes
 
@@ -91,7 +91,7 @@ def test_the_card_has_the_score_of_the_table_and_the_folder_its_licences(
 @pytest.mark.rule
 def test_the_licence_texts_that_travel_with_common_are_the_repositorys():
     for name, file in (("mit", "LICENSE"), ("apache-2.0", "docs/apache-2.0.txt")):
-        copy = ROOT / "common/zoo/licence_texts" / f"{name}.txt"
+        copy = ROOT / "common/licence_texts" / f"{name}.txt"
         assert copy.read_bytes() == (ROOT / file).read_bytes()
 
 

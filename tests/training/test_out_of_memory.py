@@ -11,9 +11,9 @@ from runs import ROOT
 from systems import SYSTEMS, tiny_data
 from torch.nn.modules.module import register_module_forward_pre_hook
 
+from common import memory
 from common.config import MISSING, find
 from common.memory import add_advice
-from common import memory
 from pi3.model import Pi3
 
 TEXT = "CUDA out of memory. Tried to allocate 2.00 GiB.\nSee the documentation"

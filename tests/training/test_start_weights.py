@@ -13,10 +13,9 @@ from systems import NAMES, SYSTEMS
 from torchvision.models import resnet18
 
 import stereo.train
-from common import optim
-from common.weights import read_weights
-from common import hub
+from common import hub, optim
 from common.origins import origins_of
+from common.weights import read_weights
 from moge.eval import MEASURES
 from moge.training.sets import measures_of
 from stereo.model import FoundationStereo

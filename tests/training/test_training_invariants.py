@@ -28,8 +28,7 @@ import pi3.augment
 import pi3.dataset
 import stereo.augment
 import stereo.dataset
-from common import data
-from common import dist
+from common import data, dist
 from mvdiff.augment import compose
 from mvdiff.nets import clip
 from mvdiff.nets.camera import camera_angles, camera_vectors

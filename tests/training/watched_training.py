@@ -29,8 +29,7 @@ from torch import nn
 from torch.nn.modules.module import register_module_forward_pre_hook
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from common import data
-from common import dist
+from common import data, dist
 from common.validation import Validation
 
 LOSS_SCALE = 1024.0

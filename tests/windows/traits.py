@@ -1,26 +1,23 @@
 """What only Windows does, under Windows: locks, files in use, drives, quotes, memory."""
 
+import os
 import subprocess
 import sys
 import threading
 from pathlib import Path
 
-from common import checkpoint
-from common.files import disk
-from common.files import storage
+from common import checkpoint, memory, system
+from common.files import disk, storage
 from common.files.disk import safe_join
 from common.files.frames import result_names
-from common import memory
-from common import system
 
 folder = Path("traits")
-held = disk.lock(folder)
-second = "import sys; sys.path[0] = ''; from common.runtime import system as s"
-second += "; s.lock_file(open('traits/lock', 'a+'))"
+second = "import pathlib, sys; sys.path[0] = ''; from common.files import disk"
+second += "; disk.locking_run(pathlib.Path('traits')).__enter__()"
 pipes = {"stdin": subprocess.DEVNULL, "capture_output": True}
-assert b"PermissionError" in subprocess.run([sys.executable, "-c", second], **pipes).stderr
-assert (folder / "lock").read_text(encoding="utf-8").startswith("host ")
-held.close()
+with disk.locking_run(folder):
+    refusal = subprocess.run([sys.executable, "-c", second], **pipes).stderr
+    assert f"pid {os.getpid()}".encode() in refusal
 
 checkpoint.write(folder / "latest.pt", {"step": 1})
 viewer = open(folder / "latest.pt", "rb")  # noqa: SIM115
