@@ -10,7 +10,6 @@ pointcloud.ply (x right, y up, z backward).
 import argparse
 import math
 import sys
-from functools import partial
 from importlib.util import spec_from_file_location
 from pathlib import Path
 
@@ -25,18 +24,12 @@ from common import config, dist
 from common.files.frames import relative_paths
 from common.files.outputs import Item, Outputs, add_overwrite, unstaged
 from common.images import write_image
-from common.tools.inference import digest_of
+from common.tools.commands import refuse_class
 
 from .draw import depth_picture, normal_picture, normals_of, unproject, write_point_cloud
-from .formats.instances import refuse_class
 from .readers import read_instance
 
 _FILES = ("depth_vis.png", "normal_vis.png", "pointcloud.ply")
-
-
-def _unrecorded(folder: Path) -> list[str]:
-    """The files of an earlier call, which wrote both images."""
-    return list(_FILES) if all((folder / name).exists() for name in _FILES[:2]) else []
 
 
 def _instances_in(root: Path) -> list[Path]:
@@ -102,10 +95,7 @@ def main() -> None:
     for folder, name in zip(folders, names, strict=True):
         to = args.output / name if args.output else folder
         outputs = Outputs(to, "vis_data.py", [folder / args.depth], args.overwrite, "--output")
-        files = _FILES if args.ply else _FILES[:2]
-        read = [folder / name for name in (args.depth, "image.jpg", "meta.json")]
-        origins = {"pointcloud.ply": digest_of(argparse.Namespace(), read)}
-        item = Item("views", files, (), partial(_unrecorded, to), origins=origins)
+        item = Item("views", _FILES if args.ply else _FILES[:2])
         outputs.check([item])
         targets[folder] = outputs, item
     for folder, (outputs, item) in targets.items():

@@ -3,15 +3,13 @@
 import argparse
 from collections.abc import Iterator
 from contextlib import contextmanager
-from pathlib import Path
 
 import torch
 
 from common import config, dist
 from common.bars import phase
 from common.errors import is_exhausted
-from common.gpu import DEVICES
-from common.pretrained import included
+from common.tools.inference import add_device_options
 
 from ..model import MoGe
 from ..weights import load_model, round_weights
@@ -26,9 +24,7 @@ def add_model_options(parser: argparse.ArgumentParser, amp: str) -> None:
     add("--resolution_level", type=level, default=9, help=words)
     words = "number of patches, instead of --resolution_level; default: the training maximum"
     add("--num_tokens", type=config.number(int, 4), help=words)
-    add("--device", help=DEVICES)
-    words = f"precision of the network on a GPU; default: {amp}"
-    add("--amp", choices=["off", "on", "bf16", "fp16"], default=amp, help=words)
+    add_device_options(parser, amp)
     for flag, value in (("--fp16", "fp16"), ("--fp32", "off")):
         add(flag, dest="amp", action="store_const", const=value, help=f"the same as --amp {value}")
 
@@ -41,7 +37,6 @@ def open_model(
     dtype: if given, the encoder's weights are rounded to this dtype. The model must then run under
     autocast with the same dtype.
     """
-    args.checkpoint = args.checkpoint or included(Path(__file__).parents[1])
     with phase("load the weights"):
         model = load_model(args.checkpoint, "cpu" if dtype else device, args.version)
     if dtype:

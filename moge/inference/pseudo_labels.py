@@ -9,8 +9,10 @@ from pathlib import Path
 
 import numpy as np
 
+from common.files.disk import exists, write_whole
 from common.images import write_image
 
+SCENE = "scene.json"
 TOLERANCE = 0.05  # largest relative depth difference between an image and its mirror image
 MEDIAN = 2.0  # non-metric depth is scaled to this median, which `convert` accepts as plausible
 
@@ -22,6 +24,12 @@ def consistent(depth: np.ndarray, other: np.ndarray) -> np.ndarray:
         return known
     difference = np.log(np.where(known, depth, 1) / np.where(known, other, 1))
     return known & (np.abs(difference - np.median(difference[known])) < TOLERANCE)
+
+
+def mark_as_relative(folder: Path) -> None:
+    """Tells `convert` that the labels in `folder` have no unit. All images share that file."""
+    if not exists(folder / SCENE):
+        write_whole(folder / SCENE, [b'{"metric": false}\n'])
 
 
 def write_labels(
@@ -40,7 +48,6 @@ def write_labels(
     write_image(folder / "color" / f"{name}.jpg", image)
     if not metric:
         depth *= MEDIAN / np.median(depth[sure])
-        (folder / "scene.json").write_text('{"metric": false}\n', encoding="utf-8")
     for part in ("depth", "intrinsics"):
         (folder / part).mkdir(exist_ok=True)
     np.save(folder / "depth" / f"{name}.npy", depth)

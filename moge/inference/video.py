@@ -15,6 +15,7 @@ import numpy as np
 
 from common.draw import colorize
 from common.errors import NotFinite, plural
+from common.files.outputs import Stage
 from common.files.video import Frame, Mp4Writer, VideoReader
 from common.threads import ahead, in_threads
 from common.tools.inference import progress
@@ -34,9 +35,7 @@ def write_video(
     shrink: Callable[[np.ndarray], np.ndarray],
     fov_x: float | None,
     maps: bool,
-    resume: bool = False,
-    on_saved: Callable[[Path], None] = lambda file: None,
-    depth_folder: Path | None = None,
+    stage: Stage | None = None,
     failed: list[int] | None = None,
 ) -> str:
     """Writes depth_vis.mp4, fov.json, times.npy and, with `maps`, depth/NNNNNN.npy.
@@ -44,9 +43,7 @@ def write_video(
     infer: `MoGe.infer`, called as infer(image, fov_x=...).
     shrink: resizes a frame to the output size.
     fov_x: in degrees, if known.
-    resume: reuse the existing depth files. They must come from the same video, weights and options.
-    on_saved: called with the path of each depth file.
-    depth_folder: where to write the depth files, instead of depth/.
+    stage: the `Stage` that `folder` is in. It logs the depth files. Finished ones are reused.
     failed: collects the indices of frames for which `infer` raises NotFinite. These frames are
         black and have no depth file. If `failed` is None, the error propagates.
 
@@ -62,7 +59,7 @@ def write_video(
     limits = disparity_limits(depths[np.isfinite(depths) & (depths > 0)])
     del samples, depths
 
-    frames = depth_folder or folder / "depth"
+    frames = folder / "depth"
     folder.mkdir(parents=True, exist_ok=True)
     if maps:
         frames.mkdir(parents=True, exist_ok=True)
@@ -71,7 +68,9 @@ def write_video(
 
     def read() -> Iterator[tuple[Frame, np.ndarray | None]]:
         for frame in video.frames():
-            stored = _stored_depth(_file_of(frames, frame), (height, width)) if resume else None
+            file = _file_of(frames, frame)
+            is_stored = stage and stage.finished.get(file.name) == [height, width]
+            stored = np.load(file) if is_stored else None
             yield frame._replace(image=shrink(frame.image)), stored
 
     def predict(given: tuple[Frame, np.ndarray | None]) -> tuple[Frame, np.ndarray | None, bool]:
@@ -91,9 +90,10 @@ def write_video(
         if depth is None:
             return frame._replace(image=np.zeros_like(frame.image))
         if maps and is_new:
-            np.save(_file_of(frames, frame), depth)
-        if maps:
-            on_saved(_file_of(frames, frame))
+            file = _file_of(frames, frame)
+            np.save(file, depth)
+            if stage:
+                stage.add(file.name, [file], depth.shape)  # which may depend on the free memory
         known = (depth > 0) & (depth < np.inf)
         return frame._replace(image=colorize(1 / np.where(known, depth, np.nan), *limits))
 
@@ -136,15 +136,6 @@ def _estimate_fov(path: Path, samples: list[np.ndarray], infer: Infer) -> float:
 
 def _file_of(folder: Path, frame: Frame) -> Path:
     return folder / f"{frame.number:06d}.npy"
-
-
-def _stored_depth(path: Path, shape: tuple[int, int]) -> np.ndarray | None:
-    """Loads a frame's depth saved by an interrupted call. Returns None if missing or incomplete."""
-    try:
-        depth = np.load(path)
-    except (OSError, ValueError, EOFError):
-        return None
-    return depth if depth.shape == shape else None
 
 
 def _sample_frames(video: VideoReader, count: int) -> list[np.ndarray]:
