@@ -42,6 +42,15 @@ class Entry(NamedTuple):
     image_ids: tuple[tuple[int, int], ...] = ()  # the ID each frame would have in a training clip
 
 
+def is_indexed(path: Path) -> bool:
+    """Whether a file has this layout, and is not an ordinary pickle."""
+    with open(path, "rb") as file:
+        return file.read(len(_HEADER) + len(_PROTOCOL)) in (
+            _HEADER + _PROTOCOL,
+            _HEADER + pickle.STOP,
+        )
+
+
 def index(path: Path, file: BinaryIO) -> dict[str, Entry] | None:
     """Returns {video name: entry} without reading any frames, or None for an ordinary pickle."""
     file.seek(0)

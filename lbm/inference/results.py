@@ -1,9 +1,8 @@
 """The files that infer.py writes."""
 
 from argparse import Namespace
-from collections.abc import Iterable
-from contextlib import ExitStack, closing, suppress
-from functools import partial
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 
 import cv2
@@ -12,8 +11,8 @@ from torch import Tensor
 
 from common.draw import sheet
 from common.errors import in_one_line, plural
-from common.files.disk import blame
-from common.files.outputs import Item, Outputs, content_of, unstaged
+from common.files.disk import blame, exists
+from common.files.outputs import InTheWay, Item, Outputs, content_of, unstaged
 from common.files.video import Mp4Writer
 from common.images import write_image
 from common.threads import ahead, in_threads
@@ -26,9 +25,25 @@ from .video import Video
 
 _SHOWN = 6  # frames in tracks.png
 _UNSURE = 0.5  # points with at least this uncertainty are drawn as hidden
+_COMMAND = "lbm/infer.py"
+_TRACKS = Item("tracks")
 _UNFINISHED = Item("unfinished", ["tracks_unfinished.npz"])  # avoids replacing tracks.npz
 
 _Tracked = tuple[np.ndarray, np.ndarray, np.ndarray]  # a frame, points (N, 2), visibility (N,)
+
+
+@contextmanager
+def naming_earlier(out: Path) -> Iterator[None]:
+    """Adds to an error in the block that `out` still has the results of an earlier run, if so."""
+    path = out / "tracks.npz"
+    version = lambda: path.stat().st_mtime_ns if exists(path) else None
+    before = version()
+    try:
+        yield
+    except (OSError, ValueError) as error:
+        if len(error.args) == 1 and not isinstance(error, InTheWay) and version() == before:
+            error.args = (Outputs(out, _COMMAND).with_earlier(_TRACKS, str(error)),)
+        raise
 
 
 class Results:
@@ -36,34 +51,28 @@ class Results:
 
     The constructor raises if it would overwrite files that infer.py did not write, or if the disk
     is too full.
-    origin: a hash of the inputs that the tracks are computed from.
     """
 
-    def __init__(
-        self, args: Namespace, video: Video, queries: np.ndarray, origin: str = ""
-    ) -> None:
+    def __init__(self, args: Namespace, video: Video, queries: np.ndarray) -> None:
         self.args = args
         self.video = video
         self.queries = queries
         inputs = [*video.files(), args.points, args.onnx, args.config]
-        self.outputs = Outputs(args.out, "lbm/infer.py", inputs, args.overwrite)
+        self.outputs = Outputs(args.out, _COMMAND, inputs, args.overwrite)
         files = ["tracks.npz", "tracks.png"]
         files += ["tracks.mp4"] * (not args.no_video) + ["tracks.csv"] * args.csv
-        origins = dict.fromkeys(["tracks.csv", "tracks.mp4"], origin) if origin else {}
-        self.item = Item("tracks", files, (), partial(_unrecorded, args.out), origins=origins)
+        self.item = _TRACKS._replace(files=files)
         self.outputs.check([self.item, _UNFINISHED])
         self._staging = ExitStack()  # stays open from `draw_tracked` to `write`
         self.is_drawn = False  # set by `draw_tracked`
         if args.labels:
-            self.labels = Outputs(args.labels, "lbm/infer.py", inputs, args.overwrite, "--labels")
+            self.labels = Outputs(args.labels, _COMMAND, inputs, args.overwrite, "--labels")
             self.clip = _labels_item(video)
             self.labels.check([self.clip])
 
         rows = np.maximum(video.length - queries[:, 0], 0).sum(dtype=float)
         table = 22 * rows * args.csv  # a CSV row has at least 22 bytes; other files are compressed
-        film = 0.05 * video.length * np.prod(video.size) * (not args.no_video)
-        remedy = "omit --csv, add --no_video"
-        self.outputs.check_space([self.item], table, 2 * table + 10 * rows + film, remedy)
+        self.outputs.check_space([self.item], table, "omit --csv")
         if args.no_video:  # cache the preview frames, so that the video is not read again
             video.kept = dict.fromkeys(_shown(video.length))
 
@@ -251,21 +260,4 @@ def _labels_item(video: Video) -> Item:
     name = video.path.resolve().stem
     frames = [f"{name}/frames/{number:06d}.jpg" for number in range(video.length)]
     content = content_of(*video.files())
-    item = Item(name, [f"{name}/tracks.npz", *frames], source=video.path, content=content)
-    # Version 0.13 recorded this other digest
-    return item._replace(former_content=content_of(video.files()[0], middle_only=True))
-
-
-def _unrecorded(out: Path) -> list[str]:
-    """Lists the result files of older versions, which kept no record of their outputs.
-
-    Unlike a label file, a result's tracks.npz contains "queries" and "uncertainty".
-    """
-    with blame(out), np.load(out / "tracks.npz") as arrays:
-        if not {"queries", "uncertainty"} <= set(arrays):
-            return []
-    files = ["tracks.npz", "tracks.mp4", "tracks.png"]
-    if (out / "tracks.csv").exists():
-        with open(out / "tracks.csv", "rb") as table:
-            files += ["tracks.csv"] * table.readline().startswith(b"frame,point,x,y,visible")
-    return files
+    return Item(name, [f"{name}/tracks.npz", *frames], source=video.path, content=content)

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import numpy as np
 
+from common.errors import is_io_error
 from common.files.frames import list_photographs
 from common.files.images import IMAGES, read_visible
 from common.files.video import VideoReader
@@ -61,7 +62,7 @@ class Video:
             try:
                 frame, _ = read_visible(self.path / name)
             except (OSError, ValueError) as error:
-                if last is None:
+                if last is None or is_io_error(error):  # a failing disk is no damaged frame
                     raise
                 self.damaged[name] = str(error)
                 frame = last

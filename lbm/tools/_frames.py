@@ -36,13 +36,16 @@ def png_of(image: np.ndarray) -> bytes:
 
 
 def open_frames(folder: Path, names: list[str]) -> Frames:
-    """Returns the images `names` in `folder` as `Frames`, which are decoded on demand.
-
-    Decodes each image once now, so that a bad video fails before anything is written.
-    """
+    """Returns the images `names` in `folder` as `Frames`, which are decoded on demand."""
+    if not names:
+        raise ValueError(f"{folder}: tracks.npz lists no frames")
     paths = [folder / name for name in names]
-    bar = progress_bar(paths, f"read {folder.parent.name}", unit="frame", leave=False)
-    sizes = {read_image(path).shape[:2] for path in bar}
+    return Frames(paths, read_image(paths[0]).shape[:2])
+
+
+def check_frames(folder: Path, video: Frames) -> None:
+    """Decodes each image of the source `folder`, so that a bad video fails before it is written."""
+    bar = progress_bar(video, f"read {folder.name}", len(video), unit="frame", leave=False)
+    sizes = {image.shape[:2] for image in bar}
     if len(sizes) != 1:
-        raise ValueError(f"{folder}: the images differ in size: {sorted(sizes)}")
-    return Frames(paths, sizes.pop())
+        raise ValueError(f"{folder / 'frames'}: the images differ in size: {sorted(sizes)}")

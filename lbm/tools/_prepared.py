@@ -1,125 +1,139 @@
-"""The copies of a sequence that `data.py prepare` writes, and whether they are up to date."""
+"""`data.py prepare`: copies of the sequences that load faster."""
 
 import hashlib
+import json
 import os
-from functools import partial
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import cv2
 import numpy as np
 
-from common.files import copies, storage
-from common.files.outputs import Item, Outputs
+from common.bars import progress_bar
+from common.errors import noting, some_of
+from common.files import storage
+from common.files.disk import exists
+from common.files.outputs import Item, Outputs, locked
 from common.files.packed import packed_at
-from common.overlap import follow_move, load_ids, save_ids
+from common.overlap import id_of, load_ids, save_ids
 
-from ..formats.prepared import ARRAYS, first_frame, first_images
-from ..readers import find_tracks, load_npy, read_npz
-
-_ORIGINALS = r"([^/]+)/(\1\.npy|frames/[^./][^/]*)"
-_ANY_FORM = r"([^/]+)/(\1\.np[yz]|frames/[^./][^/]*|frames\.npy|frames\.jpg\.npz)"
+from ..formats.prepared import ARRAYS, MADE_FROM, first_images, is_current, original_frames
+from ..formats.prepared import original_tracks, state_of
+from ..readers import find_tracks, list_sequences, load_frames, load_tracks
 
 
-def open_outputs(root: Path, out: Path, names: list[str], overwrite: bool) -> Outputs:
-    inputs = (path for name in names for path in originals(root / name, _is_same(root, out)))
-    return Outputs(out, "prepare", inputs, overwrite)
+def prepare(
+    root: str | Path,
+    out: str | Path | None = None,
+    quality: int = 0,
+    workers: int = 1,
+    overwrite: bool = False,
+) -> list[str]:
+    """Write the tracks of each sequence as .npz, and its frames as one uint8 array or, with a
+    quality from 1 to 100, as JPEGs; into its own folder or under `out`. Returns the faults.
 
-
-def check(root: Path, outputs: Outputs, items: list[Item]) -> None:
-    """Raises if the output files of `items` cannot be written.
-
-    If the source folder `root` was moved or renamed, first updates its stored path.
+    The array loads fastest (18.9 MB for 24 frames of 512 x 512); JPEGs of quality 95 take a quarter
+    of that. A sequence is prepared again only if its originals or the quality have changed.
     """
-    stored_id = load_ids(outputs.folder)
-    known = [item for item in items if stored_id(item.name)]
-    for item, image in zip(known, first_images(root, (it.name for it in known)), strict=True):
-        follow_move(outputs, item, [(item.name, image)], stored_id)
-    outputs.check(items)
+    names = list(list_sequences(root))
+    root, out = Path(root), Path(out or root)
+    in_place = os.path.realpath(root) == os.path.realpath(out)
+    inputs = (root / name for name in names)
+    if in_place:
+        inputs = (root / name / it for name in names for it in (f"{name}.npy", "frames"))
+    outputs = Outputs(out, "prepare", inputs, overwrite)
+    bad, done = [], set()
 
+    def write(item: Item) -> None:
+        with noting(bad):
+            if not outputs.is_done(item):
+                # Copies of other images may be all that is left of them
+                is_other = stored_id(item.name) not in (None, ids[item.name])
+                _write(root / item.name, outputs, item, quality, is_other and not in_place)
+            done.add(item.name)
 
-def snapshot(root: Path, out: Path, quality: int) -> copies.Snapshot:
-    words = ["lbm", "prepare", "SOURCE", *["--quality", quality] * bool(quality)]
-    if _is_same(root, out):
-        return copies.snapshot(out, root, _ORIGINALS, words)
-    return copies.snapshot(out, root, _ANY_FORM, [*words, "--out", "COPY"])
-
-
-def record(
-    root: Path, out: Path, origin: copies.Snapshot, names: list[str], done: set[str]
-) -> None:
-    """Stores in `out` which source files and images the prepared copies were made from.
-
-    Warns about copies whose source is gone. done: the sequences that are now up to date.
-    """
-    renewed = [name for name in names if name in done]
-    if _is_same(root, out):  # a copy whose frames were deleted keeps its ID
-        images = ((name, first_frame(root / name)) for name in renewed)
-        save_ids(out, ((name, image) for name, image in images if image))
-    else:
-        save_ids(out, zip(renewed, first_images(root, renewed), strict=True))
-    copies.save(out, origin, failed=set(names) - done, add=True)
-    # Keep copies whose source is gone: they may be all that is left of a sequence
+    with locked(out):
+        stored_id = load_ids(out)
+        images = zip(names, first_images(root, names), strict=True)
+        ids = {name: image and id_of(image) for name, image in images}
+        items = [_item_of(root / name, quality, in_place) for name in names]
+        if not in_place:  # another data set may have sequences of the same names
+            items = [
+                it._replace(source=root / it.name, content=str(ids[it.name] or "")) for it in items
+            ]
+        outputs.check(items)
+        with ThreadPoolExecutor(workers) as pool:  # decoding and writing release the GIL
+            list(progress_bar(pool.map(write, items), "prepare", len(items), unit="sequence"))
+        save_ids(out, ((name, ids[name]) for name in done))
     others = sorted(set(storage.list_folders(out)).difference(names))
-    others = [name for name in others if find_tracks(out / name)]
-    if others:
-        which = (
-            out / others[0] if len(others) == 1 else f"{out / others[0]} and {len(others) - 1} more"
-        )
-        print(f"WARNING: gone from {root}, but still trained on unless you delete them: {which}")
+    if others := [str(out / name) for name in others if find_tracks(out / name)]:
+        fault = f"gone from {root}, but still trained on unless you delete them"
+        print(f"WARNING: {fault}: {some_of(others)}")
+    return bad
 
 
-def originals(folder: Path, in_place: bool) -> list[Path]:
-    """Returns the paths that a sequence is prepared from.
-
-    With `in_place`, a prepared copy counts as a source only if its original is gone.
-    """
-    tracks = [folder / f"{folder.name}.npy", folder / f"{folder.name}.npz"]
-    frames = [folder / "frames", *(folder / name for name in ARRAYS)]
-    if in_place and tracks[0].exists():
-        tracks = tracks[:1]
-    if in_place and frames[0].exists():
-        frames = frames[:1]
-    return [path for path in tracks + frames if path.exists()]
+def copies_of(name: str) -> list[str]:
+    """All files that `prepare` may write for a sequence, relative to its output folder."""
+    return [f"{name}/{file}" for file in (f"{name}.npz", *ARRAYS, MADE_FROM)]
 
 
-def item_of(root: Path, out: Path, name: str, quality: int) -> Item:
-    """Returns an `Item` that lists the files that `prepare` writes for the sequence `name`.
-
-    Its `job` is a hash that changes whenever the source files or `quality` change.
-    """
-    sources = originals(root / name, _is_same(root, out))
-    wanted = (f"{name}.npz", ARRAYS[bool(quality)])
-    read = set(map(os.path.realpath, sources))
-    files = [f"{name}/{it}" for it in wanted if os.path.realpath(out / name / it) not in read]
-    packed, _ = packed_at(root / name)
-    versions = packed.version if packed else [_version(path) for path in sources]
-    job = hashlib.sha256(repr((quality, versions)).encode()).hexdigest()
-    earlier = partial(unrecorded, root / name, out / name)
-    return Item(name, files, (), earlier, root / name, job)
+def refuse_outdated(root: Path) -> None:
+    """Raises ValueError for an outdated copy below `root`. A pack has no times that would tell."""
+    for file in storage.walk(root)[0]:
+        folder = (root / file).parent
+        if os.path.basename(file) != MADE_FROM:
+            continue
+        if not is_current(folder, original_tracks(folder) + original_frames(folder)):
+            fault = f"{folder} has changed since it was prepared"
+            raise ValueError(f"{fault}: run `prepare {folder.parent}` again before packing")
 
 
-def unrecorded(source: Path, target: Path) -> list[str]:
-    """Returns the files in `target` from an older `prepare` that did not log what it wrote.
-
-    Returns [] if the tracks in `target` have been edited since.
-    """
-    original, copy = source / f"{source.name}.npy", target / f"{target.name}.npz"
-    tracks = read_npz(copy)
-    if list(tracks) != ["coords", "visibility", "known"]:
-        return []
-    if original.exists() and original.stat().st_mtime <= copy.stat().st_mtime:
-        with storage.blame(original):
-            coords = np.asarray(load_npy(original)["coords"], np.float32)
-        is_finite = np.isfinite(coords).all(-1, keepdims=True)
-        if not np.array_equal(tracks["coords"], np.where(is_finite, coords, 0)):
-            return []
-    return [f"{target.name}/{name}" for name in (copy.name, *ARRAYS)]
-
-
-def _version(path: Path) -> list[tuple[str, int, int]]:
-    """Returns (name, size, modification time) of a file, or of each file in a folder."""
-    files = sorted(path.iterdir()) if path.is_dir() else [path]
-    return [(file.name, file.stat().st_size, file.stat().st_mtime_ns) for file in files]
+def _item_of(folder: Path, quality: int, in_place: bool) -> Item:
+    """The copies of a sequence. In place, one whose original is gone is a source, and stays."""
+    name = folder.name
+    tracks, frames = original_tracks(folder), original_frames(folder)
+    files = copies_of(name)
+    if in_place:
+        only = [f"{name}.npz"] * (not tracks) + [*ARRAYS] * (not frames)
+        files = [it for it in files if os.path.basename(it) not in only]
+        sources = tracks + frames
+    else:
+        copies = filter(storage.is_file, (folder.parent / it for it in files))
+        sources = [*tracks, *frames, *copies]
+    packed, _ = packed_at(folder)
+    versions = packed.version if packed else _versions(sources)
+    return Item(name, files, job=hashlib.sha256(repr((quality, versions)).encode()).hexdigest())
 
 
-def _is_same(one: Path, other: Path) -> bool:
-    return os.path.realpath(one) == os.path.realpath(other)
+def _versions(files: Sequence[Path]) -> list[tuple[str, int, int]]:
+    found = ((file, os.stat(file)) for file in files if exists(file))  # a link may be broken
+    return [(file.name, status.st_size, status.st_mtime_ns) for file, status in found]
+
+
+def _write(folder: Path, outputs: Outputs, item: Item, quality: int, keep_earlier: bool) -> None:
+    """Writes those of `item.files` that the `quality` asks for."""
+    name = item.name
+    with outputs.resuming(item, keep_earlier) as stage:
+        stage.kept.update(outputs.files_of(item).difference(item.files))
+        target = stage.folder / name
+        target.mkdir()
+        if item.source is None:  # in place. First, so that a change from now on shows
+            (target / MADE_FROM).write_text(json.dumps(state_of(folder)), encoding="utf-8")
+        coords, hidden, known = load_tracks(folder, original=True)
+        frames = load_frames(folder, coords.shape[1], original=True)
+        if f"{name}/{name}.npz" in item.files:
+            np.savez(target / f"{name}.npz", coords=coords, visibility=hidden, known=known)
+        if f"{name}/{ARRAYS[0]}" in item.files:
+            _write_frames(target, frames, quality)
+
+
+def _write_frames(folder: Path, frames: np.ndarray, quality: int) -> None:
+    if not quality:
+        np.save(folder / ARRAYS[0], frames)
+        return
+    colour = [cv2.IMWRITE_JPEG_SAMPLING_FACTOR, cv2.IMWRITE_JPEG_SAMPLING_FACTOR_444]
+    flags = [cv2.IMWRITE_JPEG_QUALITY, quality, *colour]
+    parts = [cv2.imencode(".jpg", it[..., ::-1], flags)[1].ravel() for it in frames]
+    ends = np.cumsum([len(part) for part in parts])
+    np.savez(folder / ARRAYS[1], jpeg=np.concatenate(parts), ends=ends)
