@@ -5,16 +5,18 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from itertools import accumulate
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from .log import Logger
 from .lora import add_lora
 from .scores import aligned
 from .weights import matches
+
+if TYPE_CHECKING:  # inference needs no log
+    from .log import Logger
 
 NEW = "new"
 WIDENED = "new input channels"  # the origin of a loaded tensor that has been padded with zeros
@@ -118,7 +120,7 @@ _UNUSED += ("cnet.down", "cnet.norm")
 
 
 def log_parameters(
-    model: nn.Module, optimizers: Sequence[Optimizer], parts: Parts, log: Logger
+    model: nn.Module, optimizers: Sequence[Optimizer], parts: Parts, log: "Logger"
 ) -> None:
     """Writes the table to log.txt, and the number of trained parameters to the screen.
 

@@ -25,7 +25,7 @@ from torch import nn
 
 from . import hub
 from .config import read_yaml
-from .files.disk import decode_text
+from .files.disk import decode_text, tell_once
 from .options import INCLUDED
 from .origins import COPY, NEW, WIDENED, origins_of
 from .pretrained import ENCODER
@@ -470,3 +470,32 @@ def _scores(file: Path) -> dict[str, Any]:
 def _measures(row: dict[str, float]) -> dict[str, float]:
     """Returns the scores in `row`, without standard errors and non-finite values."""
     return {key: it for key, it in row.items() if math.isfinite(it) and not key.endswith(" error")}
+
+
+# ------------------------------------------------------------------------------ private paths
+
+LOADED_FROM = "_name_or_path"  # diffusers and transformers record it, and nothing needs it
+_ABSOLUTE = re.compile(r"~?[/\\].|[A-Za-z]:[/\\]")
+_REMOVED = "REMOVED_LOCAL_PATH"  # a placeholder: dropping the key would silently select the default
+
+
+def with_paths_of(base: Any, settings: Any) -> Any:
+    """Returns a copy of nested `settings` with the values of `base` where a path was replaced."""
+    if isinstance(settings, dict) and isinstance(base, dict):
+        return {name: with_paths_of(base.get(name, it), it) for name, it in settings.items()}
+    return base if _REMOVED in str(settings) and base else settings
+
+
+def without_paths(settings: Any, key: str = "") -> Any:
+    """Returns a copy of nested `settings` with absolute paths replaced and LOADED_FROM dropped."""
+    if isinstance(settings, dict):
+        names = [name for name in settings if name != LOADED_FROM]
+        return {name: without_paths(settings[name], name) for name in names}
+    if isinstance(settings, list | tuple):
+        return type(settings)(without_paths(item, key) for item in settings)
+    if isinstance(settings, str) and _ABSOLUTE.match(settings):
+        tell_once(
+            f"WARNING: `{key}` is a local path: replaced with {_REMOVED} in the exported settings"
+        )
+        return _REMOVED
+    return settings

@@ -10,6 +10,7 @@ height is padded by a pixel; above 16,384 pixels a video is scaled down.
 from __future__ import annotations
 
 import gc
+import itertools
 import math
 import os
 import re
@@ -58,6 +59,8 @@ def read_video(path: str | Path) -> Iterator[np.ndarray]:
     both fields. A damaged video is refused, unless it only ends early, and so is one whose shape
     changes. `path` may also be a pipe, a pattern such as `frames/%06d.png`, or a URL; an existing
     file of that name takes precedence. A server has 30 seconds to answer.
+
+    In MPEG-TS and Matroska files, FFmpeg may skip a damaged part without reporting it.
 
     The infer.py scripts read files in the same way, and pi3's script also reads URLs. They measure
     time from the first frame. If the pixels are not square (DV, HDV, AVCHD), moge and pi3 stretch
@@ -334,12 +337,19 @@ def _decode(container: InputContainer, stream: av.VideoStream) -> Iterator[av.Vi
     """Yields the frames of `stream`, and a None for each part that cannot be decoded."""
     failure = _av().FFmpegError
     packets = (packet for packet in container.demux(stream) if packet.size)
-    while True:
+    index = stream.index_entries if container.format.name == "avi" else []
+    for number in itertools.count():
         try:
             packet = next(packets, None)  # None flushes the decoder
         except failure:
             packet = None
             yield None
+        if (
+            packet
+            and number < len(index)
+            and (packet.pos or 0) > index[number].pos + index[number].size + 8
+        ):
+            yield None  # the demuxer has skipped a chunk
         is_corrupt = packet is not None and packet.is_corrupt
         if (
             packet

@@ -32,7 +32,7 @@ from .. import __version__, system
 from ..bars import progress_bar
 from ..errors import is_io_error, noting, plural, some_of
 from ..files import index, storage
-from ..files.disk import fingerprint, write_whole
+from ..files.disk import exists, fingerprint, write_whole
 from ..files.outputs import RECORDS, InTheWay, Item, Outputs, Stage, append_lines, read_lines
 from ..files.outputs import unstaged
 from ..files.packed import packed_at
@@ -172,6 +172,7 @@ class Sources:
         self.all = sources
         self.stored = stored
         self.unchanged = 0  # the number of sources that need not be converted again
+        self.torn: set[str] = set()  # failed sources of which a killed command has left a part
         self._record = outputs.folder / _RECORD
         self._mark = outputs.folder / storage.UNFINISHED
         self.entries = {entry.name: entry for entry in read_entries(outputs.folder)}
@@ -199,6 +200,7 @@ class Sources:
         by_name = dict(self.entries)
         by_name |= {it.given: it for it in self.entries.values() if it.root == root and it.given}
         for source in progress_bar(self.all, "comparing sources", unit="source", delay=1):
+            storage.refuse_unstorable(source.path, [source.given, *source.images])
             earlier = by_name.get(source.given)
             if earlier and self.absent.pop(earlier.name, None) is None:
                 fault = f"{source.given} is the name of another source in {self.outputs.folder}"
@@ -232,7 +234,9 @@ class Sources:
         for name in self.absent.keys() & self.stored.keys():
             for image in set(self.absent[name].images):
                 owners[image].append(name)
-        for source in [it for it in self.all if it.name not in self.stored] if owners else []:
+        for source in self.all if owners else []:
+            if source.name in self.stored and not source.has_lost_images:
+                continue
             shared = Counter(name for it in set(source.entry.images) for name in owners.get(it, ()))
             for name, count in shared.items():
                 if 2 * count > len(set(self.absent[name].images)):
@@ -248,8 +252,8 @@ class Sources:
 
         rule(sources): returns the splits that these sources would get in a first conversion.
         """
-        # If `stored` is empty, the converted set was emptied and the recorded splits do not count
-        known = [source for source in self.all if source.side and self.stored]
+        is_emptied = not self.stored and not exists(self._mark)  # by the user, and not by a kill
+        known = [source for source in self.all if source.side and not is_emptied]
 
         def by_rule() -> set[str]:
             return {it.name for it, side in zip(known, rule(known), strict=True) if side != TRAIN}
@@ -315,6 +319,8 @@ class Sources:
                     self.finish(source, item, **write(source, item) or {})
             if faults:
                 failed[source] = self.outputs.with_earlier(item, faults[0])
+                if self.outputs.is_torn(item):
+                    self.torn.add(source.name)
         return failed
 
     def finish(self, source: Source, item: Item, **notes: Any) -> None:
@@ -358,15 +364,16 @@ class Sources:
         except BaseException:
             if not self.outputs.has_written:
                 with suppress(OSError):
+                    if size:
+                        os.truncate(self._record, size)
+                    else:
+                        self._record.unlink(missing_ok=True)
                     self._write_mark(pending)
-                    os.truncate(self._record, size)
-                    if not size:
-                        self._record.unlink()
             raise
-        if self.unchanged < len(self.all):  # a stored index may watch only some of the scenes
+        if self.outputs.has_written or pending:  # a stored index may watch only some of the scenes
             for part in ("", "train", "val", "kubric"):
                 index.forget(self.outputs.folder / part)
-        self._write_mark(pending - names - {entry.name for entry in self.missing})
+        self._write_mark(pending - names - {entry.name for entry in self.missing} | self.torn)
         if self.unchanged:
             share = f"{self.unchanged} of {plural(len(self.all), 'source')}"
             print(f"{share} unchanged, not converted again")

@@ -23,10 +23,10 @@ from torch import Tensor
 from .. import __version__, hub, lora, provenance
 from ..config import parser
 from ..errors import plural
-from ..files.disk import replacing, tell_once
+from ..files.disk import replacing
 from ..files.outputs import SET_ASIDE, Item, Outputs, add_overwrite, check_file
-from ..provenance import UNKNOWN, Origin, Provenance, is_unchanged, licence_title, origins_in
-from ..provenance import strictest
+from ..provenance import LOADED_FROM, UNKNOWN, Origin, Provenance, is_unchanged, licence_title
+from ..provenance import origins_in, strictest, with_paths_of, without_paths
 from ..system import command
 from ..tensors import save_safetensors
 from ..weights import find_best, find_checkpoint, find_weights, read_tensors, read_weights
@@ -83,35 +83,6 @@ def _is_merged(found: Probes, factors: dict[str, Tensor], stored: Probes) -> boo
             total += abs(change)
             remaining += abs(found[name][1] - np.array(stored[name][1:]) - change)
     return bool(remaining.min() < total / 10)
-
-
-# ------------------------------------------------------------------------------ private paths
-
-LOADED_FROM = "_name_or_path"  # diffusers and transformers record it, and nothing needs it
-_ABSOLUTE = re.compile(r"~?[/\\].|[A-Za-z]:[/\\]")
-_REMOVED = "REMOVED_LOCAL_PATH"  # a placeholder: dropping the key would silently select the default
-
-
-def with_paths_of(base: Any, settings: Any) -> Any:
-    """Returns a copy of nested `settings` with the values of `base` where a path was replaced."""
-    if isinstance(settings, dict) and isinstance(base, dict):
-        return {name: with_paths_of(base.get(name, it), it) for name, it in settings.items()}
-    return base if _REMOVED in str(settings) and base else settings
-
-
-def without_paths(settings: Any, key: str = "") -> Any:
-    """Returns a copy of nested `settings` with absolute paths replaced and LOADED_FROM dropped."""
-    if isinstance(settings, dict):
-        names = [name for name in settings if name != LOADED_FROM]
-        return {name: without_paths(settings[name], name) for name in names}
-    if isinstance(settings, list | tuple):
-        return type(settings)(without_paths(item, key) for item in settings)
-    if isinstance(settings, str) and _ABSOLUTE.match(settings):
-        tell_once(
-            f"WARNING: `{key}` is a local path: replaced with {_REMOVED} in the exported settings"
-        )
-        return _REMOVED
-    return settings
 
 
 # ------------------------------------------------------------------------------ card
