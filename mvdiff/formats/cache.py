@@ -4,28 +4,38 @@
     CACHE/<key>/objects.json              names of the objects that it was made for
     CACHE/<key>/<name>_<background>.npz   what `Frozen.encode` returns, of both domains
 
-`tools/data.py cache` writes it, and what has changed since. Other weights have another key.
+`tools/data.py cache` writes it, and what has changed since. Other weights have another key. Each
+entry also holds the `signatures` of its object, by which an outdated one is refused.
 """
 
 import hashlib
 import io
 import json
-from collections.abc import Callable, Iterable, Sequence
+import os
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import cached_property
 from itertools import islice
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import torch
 from torch import nn
 
+from common.errors import is_io_error, some_of
 from common.files import storage
+from common.files.disk import replacing
+from common.files.packed import packed_at
+from common.overlap import IDS_FILE, load_ids
 
 from ..model import Frozen
 from ..nets.camera import DOMAINS
-from ..readers import list_objects
+from ..readers import Renderings, list_objects
 from .pictures import BACKGROUNDS, background_color
+from .user_objects import UserObjects
 
 REMEDY = "run `python mvdiff/tools/data.py cache` with the same config and options as for training"
+_stored_ids = storage.until_changed(load_ids, lambda folder: [folder / IDS_FILE])
 
 
 class Cache:
@@ -35,6 +45,8 @@ class Cache:
         self.root = storage.open_root(root)
         self.settings = json.dumps(settings, sort_keys=True, indent=1)
         self.folder = self.root / hashlib.sha256(self.settings.encode()).hexdigest()[:16]
+        self.originals: Renderings | None = None  # if set, `read` compares each object with them
+        self._compared: set[Path] = set()
 
     def list_objects(
         self, background: str | float, object_list: str | None, invalid_list: str | None
@@ -57,10 +69,57 @@ class Cache:
 
     def read(self, name: str, color: np.ndarray, domains: tuple[str, ...]) -> dict[str, np.ndarray]:
         """An object's arrays, "mean" and "std" of these domains."""
-        arrays = dict(np.load(io.BytesIO(storage.read_bytes(self.path(name, color)))))
-        del arrays["files"]
+        arrays = self.load(name, color)
+        stored = arrays.pop("files")
+        if self.originals and self.path(name, color) not in self._compared:
+            if self.is_outdated(name, stored, self.originals):
+                raise self.outdated([name], self.originals)
+            self._compared.add(self.path(name, color))
         chosen = [DOMAINS.index(domain) for domain in domains]
         return arrays | {key: arrays[key][chosen] for key in ("mean", "std")}
+
+    def load(self, name: str, color: np.ndarray) -> dict[str, np.ndarray]:
+        """An entry as it is stored, with its object's `signatures` as "files"."""
+        path = self.path(name, color)
+        content = io.BytesIO(storage.read_bytes(path))
+        with storage.blame(path, "damaged cache entry"):
+            return dict(np.load(content))
+
+    def save(self, name: str, color: np.ndarray, arrays: dict[str, Any]) -> None:
+        with replacing(self.path(name, color), follow=False) as new:
+            np.savez(new, **arrays)
+
+    def is_outdated(self, name: str, stored: np.ndarray, source: Renderings | UserObjects) -> bool:
+        """Whether `source` has an object, but not as it was when its `signatures` were `stored`."""
+        try:
+            if any(signature in stored for signature in signatures(source, name)):
+                return False
+        except (FileNotFoundError, PermissionError):  # a cache may outlive its originals
+            return False
+        except (OSError, ValueError) as error:
+            if is_io_error(error):
+                raise
+            return isinstance(source, Renderings)  # a class may fail as its files are gone
+        return len(stored) > 1 or not self._is_prepared_later(name, source)
+
+    def outdated(self, names: Sequence[str], source: Renderings | UserObjects) -> ValueError:
+        fault = f"the cache {self.root} is older than these objects of {source.root}"
+        return ValueError(f"{fault}: {some_of(names)}: {REMEDY}")
+
+    def _is_prepared_later(self, name: str, source: Renderings | UserObjects) -> bool:
+        """Whether `source` is a prepared copy of the renderings that an entry was made from.
+
+        Up to 0.22, an entry held only the hash of its files, so the front view has to tell.
+        """
+        if isinstance(source, UserObjects) or not source.is_prepared or self._is_of_prepared:
+            return False
+        ours, theirs = (_stored_ids(folder)(name) for folder in (self.folder, source.root))
+        return ours == theirs or None in (ours, theirs)
+
+    @cached_property
+    def _is_of_prepared(self) -> bool:
+        record = self.folder / ".written/copy/sources.json"  # up to 0.22: the files that were read
+        return storage.is_file(record) and b".npy" in storage.read_bytes(record)
 
     def start(self, names: Iterable[str]) -> None:
         """Make the folder for the entries of these objects."""
@@ -123,6 +182,31 @@ def hash_weights(*modules: nn.Module, order: Callable = sorted) -> str:
             digest.update(f"{name} {tuple(value.shape)}".encode())
             digest.update(value.cpu().contiguous().flatten().view(torch.uint8).numpy())
     return digest.hexdigest()
+
+
+def signatures(source: Renderings | UserObjects, name: str) -> Iterator[str]:
+    """Hashes of an object, the cheapest first. If any is as before, the object is unchanged.
+
+    Of renderings: their sizes and times; their bytes, which a copy keeps; and the bytes of the file
+    that `prepare` makes of them.
+    """
+    if isinstance(source, UserObjects):
+        yield source.digest(name)
+        return
+    files = source.files(name)
+    yield hashlib.sha256(repr([_stamp(file) for file in files]).encode()).hexdigest()
+    yield hash_content(files)
+    prepared = io.BytesIO()
+    np.save(prepared, source.as_prepared(name))
+    yield hashlib.sha256(prepared.getvalue()).hexdigest()
+
+
+def _stamp(file: Path) -> tuple[object, ...]:
+    packed, name = packed_at(file)
+    if packed:
+        return packed.version, name
+    status = os.stat(file)
+    return status.st_size, status.st_mtime_ns, status.st_ctime_ns  # archives restore only mtime
 
 
 def hash_content(files: list[Path]) -> str:

@@ -1,13 +1,11 @@
 """Image files and background colours, for training and inference alike."""
 
-import io
 from pathlib import Path
 
 import numpy as np
-from PIL import Image, ImageOps
+from PIL import Image
 
-from common.files import storage
-from common.files.images import read_image
+from common.files.images import decode, read_image
 
 FILES = {"color": "rgb", "normal": "normals"}
 ENDINGS = ("png", "webp", "jpg", "jpeg", "PNG", "WEBP", "JPG", "JPEG")
@@ -15,13 +13,11 @@ BACKGROUNDS = {"white": 1.0, "gray": 0.5, "black": 0.0}
 
 
 def open_picture(path: str | Path) -> Image.Image:
-    """Decodes an image. Raises OSError or ValueError, naming the file, if that fails."""
-    content = io.BytesIO(storage.read_bytes(path))
-    with storage.blame(path, "unreadable image"), Image.open(content) as image:
-        image.load()
-        if image.mode == "F" or image.mode.startswith("I"):  # Pillow would clip 16-bit values
-            return Image.fromarray(read_image(path))
-        return ImageOps.exif_transpose(image)  # phone photos may be stored rotated
+    """Decodes an image as L, RGB or RGBA. OSError or ValueError names the file."""
+    pixels = decode(path, oriented=True, as_stored=True)
+    if pixels.dtype == np.uint16 and pixels.ndim == 3:  # a dark rendering has all 16 bits too
+        pixels = (pixels >> 8).astype(np.uint8)
+    return Image.fromarray(pixels if pixels.dtype == np.uint8 else read_image(path))
 
 
 def background_color(name: str | float, rng: np.random.Generator | None = None) -> np.ndarray:

@@ -6,7 +6,7 @@ import pytest
 from test_mvdiff_data import make, write_object
 
 from mvdiff import dataset, train
-from mvdiff.readers import list_objects
+from mvdiff.readers import Renderings, list_objects
 from mvdiff.tools import data as tools
 
 NAMES = ["aaa0", "bbb1", "ccc2"]
@@ -29,39 +29,42 @@ def photos(root, tmp_path):
     return tmp_path / "photos"
 
 
-def interrupt_at(monkeypatch, function: str, name: str) -> None:
-    """Ctrl-C when a function of the tool gets to an object."""
-    original = getattr(tools, function)
+def interrupt_at(monkeypatch, owner, function: str, name: str) -> None:
+    """Ctrl-C when a function gets to an object."""
+    original = getattr(owner, function)
 
-    def interrupted(path, *arguments):
-        if path.stem == name:
+    def interrupted(*arguments):
+        if any(str(argument).endswith(name) for argument in arguments):
             raise KeyboardInterrupt
-        original(path, *arguments)
+        return original(*arguments)
 
-    monkeypatch.setattr(tools, function, interrupted)
+    monkeypatch.setattr(owner, function, interrupted)
 
 
-def test_a_first_prepare_keeps_what_is_done(root, tmp_path, monkeypatch, capsys):
+def test_a_prepared_set_appears_whole_or_not_at_all(root, tmp_path, monkeypatch):
     with monkeypatch.context() as stopped, pytest.raises(KeyboardInterrupt):
-        interrupt_at(stopped, "write_arrays", "ccc2")
+        interrupt_at(stopped, Renderings, "as_prepared", "ccc2")
         tools.prepare(make(root), tmp_path / "out")
-    assert sorted(path.stem for path in (tmp_path / "out").glob("*.npy")) == NAMES[:2]
-    assert "is incomplete" in capsys.readouterr().out
+    assert not (tmp_path / "out").exists()
     assert tools.prepare(make(root), tmp_path / "out") == []
     assert list(list_objects(tmp_path / "out")) == NAMES
 
-    interrupt_at(monkeypatch, "write_arrays", "ccc2")  # a finished set stays as it is
+    interrupt_at(monkeypatch, Renderings, "as_prepared", "ccc2")  # a finished set stays as it is
     with pytest.raises(KeyboardInterrupt):
         tools.prepare(make(root, resolution=16), tmp_path / "out")
     assert make(tmp_path / "out").read(0)["rgba"].shape == make(root).read(0)["rgba"].shape
 
 
 def test_convert_keeps_what_is_done_and_says_how_far_it_got(photos, tmp_path, monkeypatch, capsys):
-    interrupt_at(monkeypatch, "convert_object", "ccc2")
-    with pytest.raises(KeyboardInterrupt):
+    with monkeypatch.context() as stopped, pytest.raises(KeyboardInterrupt):
+        interrupt_at(stopped, tools, "convert_object", "ccc2")
         tools.convert(photos, tmp_path / "out", 16, False)
-    assert list(list_objects(tmp_path / "out")) == NAMES[:2]
     assert "stopped after 2 of 3 objects" in capsys.readouterr().out
+    with pytest.raises(ValueError, match="unfinished"):
+        list_objects(tmp_path / "out")
+    interrupt_at(monkeypatch, tools, "convert_object", "aaa0")  # which is done
+    assert tools.convert(photos, tmp_path / "out", 16, False) == []
+    assert list(list_objects(tmp_path / "out")) == NAMES
 
 
 def test_a_rerun_with_a_damaged_object_holds_out_the_same_ones(photos, tmp_path):

@@ -11,7 +11,7 @@ from runs import ROOT
 from torch import nn
 
 from mvdiff import loss, metrics, train, weights
-from mvdiff.eval import score_object
+from mvdiff.training.validation import score_object
 from mvdiff.model import Frozen, UNet, sample
 from mvdiff.nets.attention import Attention
 from mvdiff.nets.camera import DOMAINS, camera_angles, camera_vectors

@@ -11,7 +11,9 @@ from test_mvdiff_train import small
 from torch.utils.data import DataLoader
 
 from mvdiff import loss, train, weights
-from mvdiff.dataset import MultiViewDataset, split_objects
+from mvdiff.command_line import parse
+from mvdiff.weights import load_frozen, weights_folders
+from mvdiff.dataset import open_data, MultiViewDataset, split_objects
 from mvdiff.training import sets
 from mvdiff.training.noise import noisy_batch
 
@@ -148,6 +150,19 @@ def test_normals_without_a_mask_take_the_alpha_of_the_colours(mine):
 def test_a_cache_notices_another_normal_in_the_last_view(mine):
     digest = lambda name: MultiViewDataset(f"{mine}:{name}", resolution=32).source.digest("0")
     assert digest("Objects") == digest("Bools") != digest("Dented")
+
+
+@pytest.mark.expensive
+def test_a_cache_of_a_class_is_refused_once_its_items_differ(mine, tmp_path):
+    words = lambda name: small(f"{mine}:{name}", "none", data__cache=tmp_path / "cache")[1:]
+    script("mvdiff/tools/data.py", "cache", tmp_path / "cache", *words("Objects"))
+    configs = {name: parse(list(map(str, words(name)))) for name in ("Bools", "Dented")}
+    frozen = load_frozen(weights_folders(configs["Bools"]))
+    with pytest.raises(ValueError, match="Dented"):
+        open_data(configs["Dented"], frozen)
+    assert len(open_data(configs["Bools"], frozen)[0]) == 5
+    mine.unlink()
+    assert len(open_data(configs["Dented"], frozen)[0]) == 5
 
 
 @repetition  # of test_lbm_own_class.py: a class trains, validates and resumes as its files do
@@ -288,7 +303,7 @@ def test_a_cache_of_a_class_trains_alike_and_says_what_it_lacks(mine, tmp_path):
 def test_commands_for_files_refuse_a_class(mine, tmp_path, words):
     words = words.replace("ROOT", f"{mine}:Objects").replace("OUT", str(tmp_path / "out"))
     output = script(ROOT / "mvdiff/tools/data.py", *words.split(), code=2)
-    assert "is a class, but" in output and not (tmp_path / "out").exists()
+    assert f"{mine}:Objects" in output and not (tmp_path / "out").exists()
 
 
 @pytest.mark.slow
