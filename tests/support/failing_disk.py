@@ -2,6 +2,7 @@
 
 A disturbed command may fail or succeed. It must not leave anything behind that changes the result
 of the next command on a healthy disk. Files that a library opens in C are out of reach.
+`Breakdown` also fails what changes the disk, and in other ways: see FAULTS.
 """
 
 import builtins
@@ -16,7 +17,7 @@ import tarfile
 import traceback
 from collections import defaultdict
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdout
+from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdout, suppress
 from dataclasses import dataclass
 from itertools import count
 from pathlib import Path
@@ -26,9 +27,8 @@ from unittest import mock
 import pytest
 from runs import ROOT
 
-from common import dist
+from common import dist, watch
 from common.files import storage
-from common import watch
 
 PACKAGES = ("common", "lbm", "moge", "mvdiff", "pi3", "stereo")
 _PRODUCT = tuple(f"{ROOT / name}/" for name in PACKAGES)
@@ -100,17 +100,7 @@ class Disk:
             "open": self._failing("open", os.open),
         }
         opening = self._failing("open", io.open)
-        patches = [(os, name, function) for name, function in in_os.items()]
-        patches += [(it, "open", opening) for it in (builtins, io)]
-        patches.append((tarfile, "bltn_open", opening))
-        # Python 3.10's pathlib and 3.13's glob keep the functions that they found when imported
-        for owner in (getattr(pathlib, "_NormalAccessor", 0), getattr(glob, "_StringGlobber", 0)):
-            for name, function in (in_os | {"open": opening}).items():
-                if getattr(owner, name, None) in (getattr(os, name), io.open):
-                    patches.append((owner, name, staticmethod(function)))
-        with ExitStack() as stack:
-            for owner, name, function in patches:
-                stack.enter_context(mock.patch.object(owner, name, function))
+        with _patched(in_os, opening):
             yield
 
     def _failing(self, operation: str, function: Callable) -> Callable:
@@ -120,6 +110,27 @@ class Disk:
             return function(*arguments, **options)
 
         return call
+
+
+@contextmanager
+def _patched(in_os: dict[str, Callable], opening: Callable) -> Iterator[None]:
+    """Replaces these functions of `os`, and `open`, wherever the standard library has them."""
+    patches = [(os, name, function) for name, function in in_os.items()]
+    patches += [(it, "open", opening) for it in (builtins, io)]
+    patches.append((tarfile, "bltn_open", opening))
+    # Python 3.10's pathlib and 3.13's glob keep the functions that they found when imported
+    for owner in (getattr(pathlib, "_NormalAccessor", 0), getattr(glob, "_StringGlobber", 0)):
+        for name, function in (in_os | {"open": opening}).items():
+            if getattr(owner, name, None) in (getattr(os, name), io.open):
+                patches.append((owner, name, staticmethod(function)))
+    originals = [(owner, name, vars(owner)[name]) for owner, name, _ in patches]
+    try:
+        for patch in patches:
+            setattr(*patch)
+        yield
+    finally:
+        for original in originals:
+            setattr(*original)
 
 
 class _Listing:
@@ -177,6 +188,137 @@ class _Entry:
         if is_wanted and self.entry.is_symlink() and not self.has_status:
             self.disk.check("DirEntry.stat", self.entry.path)
             self.has_status = True
+
+
+# ------------------------------------------------------------------------------ changes
+
+FAULTS = {  # {name: whether the program can clean up after it}
+    "I/O error": True,
+    "full disk": True,  # from then on, nothing can be created or written
+    "Ctrl-C": True,
+    "Ctrl-C just after": True,  # the operation itself succeeds
+    "Ctrl-C twice": False,  # also at the second change of the clean-up
+    "outage": False,  # every later operation fails too
+    "kill": False,
+}
+_CHANGES = ("rename", "replace", "link", "unlink", "mkdir", "rmdir", "truncate")
+
+
+class Killed(BaseException):
+    """Stands for SIGKILL: every later operation raises it too, so nothing is cleaned up."""
+
+
+class Breakdown(Disk):
+    """A disk on which one of FAULTS strikes at the operation with this number.
+
+    counted: the operations that are numbered: "all", "changes" or "moves".
+    cuts_writes: a write is an operation too. Libraries that need a real file object then fail.
+    """
+
+    def __init__(self, home: Path, kind: str, number: int, counted: str, cuts_writes=False):
+        super().__init__(home, number)
+        self.kind = kind
+        self.counted = counted
+        self.cuts_writes = cuts_writes
+        self.struck = ""  # the operation, once it has failed
+        self._later = count(1)
+
+    def check(self, operation: str, path) -> None:
+        if not isinstance(path, str | os.PathLike):
+            return
+        is_change = operation in (*_CHANGES, "create", "write")
+        is_relative = not os.path.isabs(path)  # to a descriptor, as in shutil.rmtree
+        if not (f"{path}/".startswith(self.home) or (is_relative and is_change)):
+            return
+        if os.path.basename(path) == "lock":  # a lock ends with its process
+            return
+        if not self.struck:
+            is_move = operation in ("rename", "replace")
+            is_counted = {"all": True, "changes": is_change, "moves": is_move}[self.counted]
+            fails = is_counted and next(self._numbers) == self.number
+            self.struck = f"{operation} {path}" if fails else ""
+        elif self.kind == "full disk":
+            fails = operation in ("mkdir", "create", "write")
+        elif self.kind == "Ctrl-C twice":
+            fails = is_change and next(self._later) == 2
+        else:
+            fails = self.kind in ("outage", "kill")
+        if not fails:
+            return
+        if self.kind == "kill" or self.kind.startswith("Ctrl-C"):
+            raise Killed if self.kind == "kill" else KeyboardInterrupt
+        code = errno.ENOSPC if self.kind == "full disk" else errno.EIO
+        raise OSError(code, os.strerror(code), str(path))
+
+    @contextmanager
+    def mounted(self) -> Iterator[None]:
+        """Ends the block quietly if the fault does."""
+        real_open = io.open
+
+        def opening(path, mode="r", *arguments, **options):
+            if not set(mode) & set("wax"):
+                self.check("open", path)
+                return real_open(path, mode, *arguments, **options)
+            self.check("create", path)
+            file = real_open(path, mode, *arguments, **options)
+            return _Written(self, file) if self.cuts_writes else file
+
+        in_os = {name: self._changing(name, getattr(os, name)) for name in _CHANGES}
+        try:
+            with super().mounted(), _patched(in_os, opening):
+                yield
+        except (Killed, KeyboardInterrupt, OSError):
+            if not self.struck:
+                raise
+
+    def _changing(self, operation: str, function: Callable) -> Callable:
+        def call(path, *arguments, **options):
+            try:
+                self.check(operation, path)
+            except KeyboardInterrupt:
+                if self.kind == "Ctrl-C just after":
+                    with suppress(OSError):
+                        function(path, *arguments, **options)
+                raise
+            return function(path, *arguments, **options)
+
+        return call
+
+
+class _Written:
+    """A file that is open for writing. A fault leaves half of what was to be written."""
+
+    def __init__(self, disk: Breakdown, file):
+        self.disk = disk
+        self.file = file
+
+    def __getattr__(self, name: str):
+        return getattr(self.file, name)
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        self.file.close()
+
+    def write(self, data) -> int:
+        half = self.file.write(data[: len(data) // 2])
+        self.disk.check("write", self.file.name)
+        return half + self.file.write(data[len(data) // 2 :])
+
+    def writelines(self, parts) -> None:
+        for part in parts:
+            self.write(part)
+
+
+def breakdowns(home: Path, kind: str, counted: str, cuts_writes=False) -> Iterator[Breakdown]:
+    """A disk for each operation. The caller runs the command on one before taking the next."""
+    for number in count(1):
+        disk = Breakdown(home, kind, number, counted, cuts_writes)
+        yield disk
+        if not disk.struck:
+            assert number > 1, "the command has not used the disk"
+            return
 
 
 # ------------------------------------------------------------------------------ commands

@@ -25,13 +25,9 @@ from torch import nn
 from torch.nn.modules.module import register_module_forward_hook
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from common import checkpoint
-from common import data
-from common import dist
-from common import stop
+from common import checkpoint, data, dist, stop, watch
 from common.files import storage
 from common.log import Logger
-from common import watch
 from common.validation import Validation
 from common.workspace import Workspace
 
