@@ -8,7 +8,7 @@ import cv2
 import numpy as np
 
 from common.draw import Scale, captioned, colorize
-from common.images import write_image
+from common.files.images import write_image
 
 ERROR_LIMIT = "4 px"  # what red stands for in `draw_error`
 CHECK_LEGEND = [

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from common.images import read_image
+from common.files.images import read_image
 
 from .layouts import Pair
 

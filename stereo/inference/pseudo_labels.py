@@ -11,8 +11,7 @@ from pathlib import Path
 import numpy as np
 
 from common.files.depth import encode_fsd
-from common.files.images import write_png16
-from common.images import write_image
+from common.files.images import write_image, write_png16
 
 TOLERANCE = 1.0  # largest difference in pixels between a point's left and right disparity
 

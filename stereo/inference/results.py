@@ -8,10 +8,9 @@ import numpy as np
 from scipy.spatial import cKDTree  # pyright: ignore[reportAttributeAccessIssue]
 
 from common.draw import colorize, sheet
-from common.files.depth import masked
-from common.files.images import write_png16
+from common.files.depth import masked, write_ply
+from common.files.images import write_image, write_png16
 from common.files.outputs import Item, Outputs, content_of
-from common.images import write_image, write_ply
 from common.tools.inference import digest_of
 
 from ..draw import disparity_limits, unproject

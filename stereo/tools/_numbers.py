@@ -22,13 +22,13 @@ _REMEDY = "choose another folder, or replace it with --overwrite. To keep both s
 _REMEDY += " into subfolders of one folder and convert that"
 
 
-def open_sources(pairs: Sequence[Pair], outputs: Outputs, val: int) -> Sources:
+def open_sources(pairs: Sequence[Pair], root: Path | None, outputs: Outputs, val: int) -> Sources:
     """Assigns each pair a split (train or val) and a number, and returns the pairs as `Sources`.
 
     Without --overwrite, raises InTheWay if the set was made from another folder, as it mirrors one.
+    root: where the pairs were found. None: the folder that holds all their left images.
     """
     places = _places_in(outputs.folder)
-    root = getattr(pairs, "root", None)
     root = root or Path(os.path.commonpath({os.path.dirname(pair.left) for pair in pairs}))
     given = [_source_of(pair) for pair in pairs]
     stored = {name: side for name, (side, _) in places.items()}
@@ -40,6 +40,7 @@ def open_sources(pairs: Sequence[Pair], outputs: Outputs, val: int) -> Sources:
         raise InTheWay(
             f"{outputs.folder} was made from other pairs than those in {root}: {_REMEDY}"
         )
+    sources.missing = list(sources.absent.values())  # also those of a folder that is replaced
     for name in places.keys() & sources.entries.keys():
         side, number = places[name]
         sources.entries[name].notes[side] = number

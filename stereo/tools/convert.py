@@ -24,8 +24,8 @@ from common.tools import publish
 from common.tools.publish import without_paths
 from common.weights import find_weights
 
-from ..eval import MEASURES
 from ..model import FoundationStereo
+from ..training.validation import MEASURES
 from ..weights import PAGE, SETTINGS, arguments_of, file_of, lacks_range
 
 _DEFAULTS = yaml.safe_load(yaml.safe_dump(FoundationStereo.__init__.__kwdefaults__))  # with lists

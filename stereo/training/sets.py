@@ -18,12 +18,12 @@ from ..baselines import sgbm
 from ..dataset import StereoDataset, StereoSet, open_data, open_held_out, training_data
 from ..dataset import with_held_out
 from ..draw import ERROR_LIMIT, points_of, write_sample
-from ..eval import MEASURES, validate, with_further
 from ..formats.disparity_range import limit_of, range_warning
 from ..inference.network import Method, predictor
 from ..loss import check_losses
 from ..nets.inputs import further_inputs
 from ..readers import further_keys
+from .validation import MEASURES, validate, with_further
 
 _SHEET = Sheet(["left", "ground truth", "disparity", "error"], error_limit=ERROR_LIMIT)
 _UNUSED = 2**40  # a position of the data that no step of the training reaches
