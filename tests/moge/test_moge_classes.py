@@ -14,6 +14,7 @@ from torch.utils.data import default_collate
 from moge import eval, loss, model, vis_data, weights
 from moge.dataset import MoGeDataset, section_of
 from moge.tools import data as tools
+from moge.training.validation import read_sample
 
 CLASSES = '''
 from pathlib import Path
@@ -148,7 +149,7 @@ def test_further_keys_follow_the_image_and_change_nothing_else(file):
             np.testing.assert_array_equal(sample[key], other[key])
         assert sample["path"] == f"{file}:Labelled[{sample['number']}]"
     entry = eval.open_set({"path": f"{file}:Labelled", "width": 100, "height": 90})
-    samples += [eval.read_sample(entry, "1", np.random.default_rng(seed)) for seed in range(3)]
+    samples += [read_sample(entry, "1", np.random.default_rng(seed)) for seed in range(3)]
     for sample in samples:
         part, twice = np.asarray(sample["part"]), np.asarray(sample["twice"])
         assert part.dtype == bool and (part == (sample["image"][..., 0] > 127)).mean() > 0.97
@@ -263,7 +264,7 @@ def test_what_needs_files_is_refused(file, tmp_path):
         (vis_data.main, (name,)),
         (eval.main, ("--benchmark", "moge2", "--data", name)),
     ]:
-        with pytest.raises(ValueError, match=r"Files is a class, and .* needs a folder"):
+        with pytest.raises(ValueError, match=r"my_data\.py:Files: .* files"):
             call(main, *words)
     with pytest.raises(ValueError, match=r"has no index file mine\.txt"):
         MoGeDataset(name, index="mine.txt")

@@ -10,10 +10,12 @@ import numpy as np
 import pytest
 import torch
 import trimesh
-from runs import ROOT, run, script
+from runs import ROOT, call, run, script
 from videos import make_video
 
+from common.files.outputs import Item, Outputs
 from common.images import read_image, read_video, write_image
+from moge import infer
 from moge.draw import unproject
 from moge.inference import mesh, video
 from moge.nets.panorama import panorama_directions
@@ -110,7 +112,7 @@ def test_depth_of_a_portrait_video_beside_an_image_of_its_name(tmp_path):
     assert cv2.VideoCapture(str(drawn)).get(cv2.CAP_PROP_FPS) == 12.5
 
     # A shorter video into the same folder, on a GPU
-    (out / "a_mp4").rename(out / "a")
+    script("moge/infer.py", clip, *SMALL, "--out", out)
     make_video(clip, frames[:2])
     run("moge/infer.py", clip, *SMALL, "--fov_x", 50, "--out", out, gpu="t4")
     assert sorted(path.stem for path in (out / "a/depth").iterdir()) == ["000000", "000001"]
@@ -121,7 +123,7 @@ def test_depth_of_a_portrait_video_beside_an_image_of_its_name(tmp_path):
 
 @pytest.mark.expensive
 def test_a_video_has_one_colour_range_and_constant_memory(tmp_path):
-    def infer(image, fov_x=None):
+    def predict(image, fov_x=None):
         """The left half stays at 2 m, while the right half moves away."""
         depth = np.full(image.shape[:2], 2, np.float32)
         depth[:, 128:] = 1 + image.mean() / 50
@@ -133,7 +135,7 @@ def test_a_video_has_one_colour_range_and_constant_memory(tmp_path):
         levels = np.linspace(0, 250, count)
         make_video(tmp_path / "a.mp4", [np.full(shape, x, np.uint8) for x in levels])
         tracemalloc.start()
-        video.write_video(tmp_path, tmp_path / "a.mp4", infer, lambda x: x, None, False)
+        video.write_video(tmp_path, tmp_path / "a.mp4", predict, lambda x: x, None, False)
         peaks.append(tracemalloc.get_traced_memory()[1])
         tracemalloc.stop()
     assert peaks[1] < 1.5 * peaks[0] and not (tmp_path / "depth").exists()
@@ -141,6 +143,80 @@ def test_a_video_has_one_colour_range_and_constant_memory(tmp_path):
     drawn = np.stack(list(read_video(tmp_path / "depth_vis.mp4")))
     left, right = drawn[:, 96, 32], drawn[:, 96, 224]
     assert np.ptp(left, axis=0).max() < 12 < 100 < np.ptp(right, axis=0).max()
+
+
+def files_in(folder) -> dict[str, bytes]:
+    files = (path for path in folder.rglob("*") if path.is_file())
+    return {path.relative_to(folder).as_posix(): path.read_bytes() for path in files}
+
+
+@pytest.fixture
+def clip(tmp_path):
+    image = cv2.resize(read_image(ROOT / "demo/room.jpg"), (96, 64))
+    make_video(tmp_path / "a.mp4", [np.roll(image, shift, 1) for shift in range(6)])
+    return tmp_path / "a.mp4"
+
+
+def test_a_failed_video_keeps_the_earlier_result_and_resumes(clip, tmp_path, monkeypatch):
+    words = [infer.main, clip, *SMALL, "--out", tmp_path / "out"]
+    call(*words, "--fov_x", 40)
+    earlier = files_in(tmp_path / "out/a")
+    save, saved = np.save, []
+
+    def fail_once(file, values):
+        saved.append(file.stem)
+        if file.stem == "000004" and saved.count("000004") == 1:
+            raise OSError(5, "Input/output error")
+        save(file, values)
+
+    monkeypatch.setattr(np, "save", fail_once)
+    with pytest.raises(ValueError, match="Input/output error"):
+        call(*words, "--fov_x", 70)
+    assert files_in(tmp_path / "out/a") == earlier
+    call(*words, "--fov_x", 70)
+    assert saved.count("000000") == saved.count("000003") == 1
+    call(*words[:-1], tmp_path / "fresh", "--fov_x", 70)
+    assert files_in(tmp_path / "out/a") == files_in(tmp_path / "fresh/a") != earlier
+    assert not (tmp_path / "out/.set_aside").exists()
+
+
+def test_frames_with_a_record_of_their_own_are_set_aside(clip, tmp_path):
+    """As 0.22 recorded them. A file of the user among them is refused."""
+    out = tmp_path / "out"
+    with Outputs(out, "moge/infer.py").staging(Item("a/depth")) as stage:
+        (stage / "a/depth").mkdir(parents=True)
+        (stage / "a/depth/000009.npy").write_bytes(b"earlier")
+    (out / "a/depth/000008.npy").write_bytes(b"mine")
+    with pytest.raises(ValueError, match=r"000008\.npy.*--overwrite"):
+        call(infer.main, clip, *SMALL, "--out", out)
+    (out / "a/depth/000008.npy").unlink()
+    call(infer.main, clip, *SMALL, "--out", out)
+    assert sorted(files_in(out / "a/depth")) == [f"{number:06d}.npy" for number in range(6)]
+    assert files_in(out / ".set_aside") == {"1/a/depth/000009.npy": b"earlier"}
+
+
+@pytest.mark.parametrize("first", ["image", "video"])
+def test_both_halves_of_a_live_photo_stay(clip, tmp_path, first):
+    write_image(tmp_path / "a.jpg", read_image(ROOT / "demo/room.jpg"))
+    halves = [tmp_path / "a.jpg", clip][:: 1 if first == "image" else -1]
+    call(infer.main, halves[0], *SMALL, "--fov_x", 40, "--out", tmp_path / "out")
+    earlier = files_in(tmp_path / "out/a")
+    earlier[f"fov_{first}.json"] = earlier.pop("fov.json")
+    for _ in range(2):
+        call(infer.main, halves[1], *SMALL, "--fov_x", 70, "--out", tmp_path / "out")
+    assert files_in(tmp_path / "out/a").items() > earlier.items()
+
+
+def test_relative_labels_are_marked_and_never_join_metric_ones(tmp_path):
+    scene = tmp_path / "labels/scene.json"
+    words = [*SMALL, "--out", tmp_path / "out", "--labels", scene.parent]
+    for image in ("room", "cup", "room"):
+        call(infer.main, ROOT / f"demo/{image}.jpg", *words)
+        assert json.loads(scene.read_text()) == {"metric": False}
+    scene.write_text('{"metric": true}')
+    with pytest.raises(ValueError, match=r"scene\.json .*--labels"):
+        call(infer.main, ROOT / "demo/left.jpg", *words)
+    assert not list(scene.parent.rglob("left.*"))
 
 
 @pytest.mark.parametrize("name", ["small", "official"])
@@ -156,5 +232,6 @@ def test_convert_says_what_the_official_code_lacks(name, tmp_path):
 
 def test_vis_data_names_official_options_without_effect(tmp_path):
     script("moge/infer.py", "demo/cup.jpg", *SMALL, "--out", tmp_path)
-    output = script("moge/vis_data.py", tmp_path, "--show", "--fov", "--version", "--inf")
+    words = ["moge/vis_data.py", tmp_path, "-o", tmp_path / "look"]
+    output = script(*words, "--show", "--fov", "--version", "--inf")
     assert output.count("no effect") == 4

@@ -37,6 +37,7 @@ from moge.draw import comparison, depth_picture, normal_picture
 from moge.loss import check_table
 from moge.metrics import boundary_f1, errors
 from moge.readers import read_instance, write_depth
+from moge.training.validation import read_sample
 from moge.weights import build, load_model
 
 RANGE = {"num_tokens_range": [12, 20]}
@@ -403,7 +404,7 @@ def test_an_evaluation_that_breaks_off_leaves_its_results(images, tmp_path, monk
 def test_a_perfect_prediction_scores_zero_and_an_oracle_knows_the_camera(images, straight):
     entry = {"path": images, "split": ".val.txt", "width": 56, "height": 42, "depth_unit": 1.0}
     entry = eval.open_set(entry)
-    truth = [eval.read_sample(entry, name) for _, name in entry["images"]]
+    truth = [read_sample(entry, name) for _, name in entry["images"]]
     assert all(sample["depth_mask"].float().mean() > 0.3 for sample in truth)
 
     def perfect(image, intrinsics):
