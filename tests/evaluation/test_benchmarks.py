@@ -26,8 +26,9 @@ from lbm import eval as lbm
 from lbm.readers import load_pickle
 from moge import eval as moge
 from moge.augment import evaluation_sample
-from moge.metrics import compute_metrics
+from moge.metrics import compute_metrics, fov_x
 from moge.readers import write_instance, write_segmentation
+from moge.training import validation as moge_validation
 from mvdiff import eval as mvdiff
 from mvdiff.inference.perceptual import load_lpips
 from stereo import eval as stereo
@@ -267,7 +268,7 @@ def predict_scaled(monkeypatch, factors: dict[str, float]) -> list[dict]:
     degrees too wide. Returns the list that the samples are put into.
     """
     samples = []
-    read = moge.read_sample
+    read = moge_validation.read_sample
 
     def read_sample(entry, image, rng):
         samples.append(read(entry, image, rng) | {"set": entry["name"]})
@@ -281,15 +282,15 @@ def predict_scaled(monkeypatch, factors: dict[str, float]) -> list[dict]:
             truth = samples[-1]
             factor = factors.get(truth["set"], 1.0)
             camera = truth["intrinsics"].clone()
-            camera[0, 0] = 0.5 / np.tan(np.radians(moge.fov_x(camera) + 2) / 2)
+            camera[0, 0] = 0.5 / np.tan(np.radians(fov_x(camera) + 2) / 2)
             scaled = {f"{kind}_metric": factor * truth[kind] for kind in ("points", "depth")}
             return scaled | {"intrinsics": camera}
 
         return predict
 
-    monkeypatch.setattr(moge, "read_sample", read_sample)
+    monkeypatch.setattr(moge_validation, "read_sample", read_sample)
     monkeypatch.setattr(moge, "predictor", predictor)
-    monkeypatch.setattr(moge, "check_set", forbidden)
+    monkeypatch.setattr(moge_validation, "check_set", forbidden)
     monkeypatch.setattr("moge.inference.network.load_model", lambda *arguments: None)
     return samples
 
@@ -339,7 +340,7 @@ def test_moge_views_are_those_of_the_published_config(ten_sets):
         expected = moge.KEYS | published[entry["name"]]
         expected |= {"negative_depth_passes": True, "center_augmentation": 0}
         assert all(entry[key] == expected[key] for key in moge.KEYS if key not in ("name", "path"))
-    assert moge.read_sample(sets[3], "scene/0")["image"].shape == (480, 640, 3)
+    assert moge_validation.read_sample(sets[3], "scene/0")["image"].shape == (480, 640, 3)
 
 
 def test_the_first_command_of_the_manual(ten_sets, tmp_path):

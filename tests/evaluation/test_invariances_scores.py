@@ -28,6 +28,7 @@ import stereo.eval
 import stereo.infer
 from lbm.inference.results import Results
 from lbm.inference.video import Video
+from lbm.metrics import REPORTED
 from moge.inference.results import write_geometry
 from moge.nets.geometry import depth_to_points, smooth_normals
 from moge.readers import read_instance, write_instance
@@ -507,7 +508,7 @@ def score_lbm(evaluate, tmp_path, monkeypatch):
 @pytest.mark.parametrize("name", SHAPES)
 def test_lbm_scores_the_truth_perfectly(name, score_lbm):
     scores, screen = score_lbm(CHANGES[name])
-    assert {scores[key] for key in lbm.eval.REPORTED} == {100} and scores["error"] < 1e-4
+    assert {scores[key] for key in REPORTED} == {100} and scores["error"] < 1e-4
     assert not re.search("left out|skipped|ignored|not available", screen)
 
 
