@@ -42,11 +42,11 @@ Ambiguous calibration files, also in training and inference (*: the choice is pr
                               data.folder.camera)
   K and P (ROS, OpenCV,       whichever matches the image size, otherwise K with its distortion *;
   KITTI)                      --camera rectified for P
-  row-major or column-major   whichever gives valid intrinsics or a valid pose (* if column-major)
+  row-major or column-major   whichever gives valid intrinsics or a valid pose
   a principal point of 0, 0   rejected, or replaced by the image centre *
-  numbers with unknown names  read in their order, with a warning, if that gives a plausible camera
+  numbers with unknown names  rejected: name them fx, fy, cx and cy
   a fisheye or panoramic      rejected if the chosen camera has it: undistort the images, or use a
-  model                       rectified P in the same file. Any other mention of one is a warning
+  model                       rectified P in the same file
 """
 
 RGBD_FILES = """\
