@@ -191,7 +191,7 @@ def misfit(own: Mapping[str, Any], weights: Mapping[str, Any]) -> str:
     return ": they are from a different model"
 
 
-# ------------------------------------------------------------------------------ words
+# ------------------------------------------------------------------------------ wording
 
 
 def plural(count: float, noun: str, many: str = "") -> str:
@@ -205,7 +205,7 @@ def a_type(value: object) -> str:
     return f"an {name}" if name.lower().startswith(("a", "e", "i", "o", "nd")) else f"a {name}"
 
 
-# ------------------------------------------------------------------------------ faults
+# ------------------------------------------------------------------------------ going on
 
 
 @contextmanager

@@ -1,4 +1,4 @@
-"""Measures free memory, so that a command can decide at startup what fits."""
+"""Free memory, so that a command can decide what fits, and what to try when it runs out."""
 
 import math
 import re

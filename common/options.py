@@ -166,7 +166,7 @@ def yield_to(cfg: Options, switch: str, *keys: str) -> None:
             cfg.assign(switch, False, given.file)
 
 
-# ------------------------------------------------------------------------------ names
+# ------------------------------------------------------------------------------ paths and names
 # YAML would otherwise parse `2024_01` as a number, and treat the end of `run #2` as a comment.
 # So `--workspace 1e-4` writes into 1e-4/. `null` unsets such an option; so do `off`, `false` and
 # `no` if it is optional.

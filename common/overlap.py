@@ -76,8 +76,8 @@ def id_of(image: Image, middle_only: bool = False) -> ImageId | None:
     return size, zlib.crc32(packed.load(shard, first + start, first + stop))
 
 
-# ------------------------------------------------------------------------------ image ids
-# An image's ID is its file size and a checksum (`fingerprints.image_id`). The IDs are stored in an
+# ------------------------------------------------------------------------------ prepared copies
+# An image's ID is its file size and a checksum (`disk.image_id`). The IDs are stored in an
 # ordinary file inside the copy, so they are packed with it.
 
 IDS_FILE = ".image_ids.json"
@@ -129,7 +129,7 @@ TRAINED_ON = "trained_on.json"
 HELD_OUT = "See docs/fine-tuning.md on how to hold out validation data"
 _Say = Callable[[str], None]
 _Images = list[tuple[str, Image]]  # (sample, image) pairs
-_Opened = Any  # `opened.Opened`; importing it here would be circular
+_Opened = Any  # `run_data.Opened`; importing it here would be circular
 
 
 def images_of(sets: Iterable[_Opened], say: _Say) -> _Images:

@@ -2,7 +2,7 @@
 
 Weight files store this under the key "provenance", so it survives if earlier runs are deleted:
 
-    "origins"    the run's initial weights, followed by their ancestors: see licences.py
+    "origins"    the run's initial weights, followed by their ancestors: see `Origin`
     "scores"     in converted files, the validation scores of these weights: see `_scores`
 
 It is meant to be published, so it holds no local path.
@@ -216,7 +216,7 @@ def licence_title(terms: Origin) -> str:
     return TITLES.get(terms["license"]) or terms.get("license_name", terms["license"])
 
 
-# ------------------------------------------------------------------------------ provenance
+# ------------------------------------------------------------------------------ stored form
 
 Provenance = dict[str, Any]
 _Locate = Callable[[str], str | Path]  # resolves a short name such as `base`

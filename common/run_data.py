@@ -370,7 +370,7 @@ class RunData:
     def _visit(self, read: Read, key: int | tuple[int, ...], attempt: int = 0) -> dict[str, Any]:
         """Reads a training sample, seeding the user's classes from its position in the run.
 
-        Also runs the repeatability and overlap checks of user_checks.py.
+        Also runs the repeatability and overlap checks of user_data.py.
         """
         for check in self._repeats:
             check.check_worker()

@@ -1,4 +1,4 @@
-"""What a validation returns: its metrics, and their values on a set of samples."""
+"""Metrics, their values on a set of samples, and the tables of train.py and eval.py."""
 
 import math
 import sys
@@ -102,7 +102,7 @@ def standard_error(values: Iterable[tuple[str, float]]) -> float:
     return float(np.std(means, ddof=1) / len(means) ** 0.5) if len(means) > 1 else math.nan
 
 
-# ------------------------------------------------------------------------------ report
+# ------------------------------------------------------------------------------ tables
 
 _Means = Mapping[str, float]
 

@@ -165,7 +165,7 @@ def keep_freed_memory() -> None:
         mallopt(-1, -1)  # M_TRIM_THRESHOLD: never
 
 
-# ------------------------------------------------------------------------------ shell
+# ------------------------------------------------------------------------------ commands
 
 
 def command(*words: object) -> str:
@@ -184,7 +184,7 @@ def _text(word: object) -> str:
     return text
 
 
-# ------------------------------------------------------------------------------ versions
+# ------------------------------------------------------------------------------ libraries
 
 # {module: (library name, minimum version)}, as in requirements.txt
 FLOOR = {"torch": ("PyTorch", "2.6"), "numpy": ("NumPy", "1.26"), "cv2": ("OpenCV", "4.10")}

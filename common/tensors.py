@@ -83,7 +83,7 @@ def placeholder_advice(path: str | Path) -> str:
     return ""
 
 
-# ------------------------------------------------------------------------------ pickled
+# ------------------------------------------------------------------------------ torch.save
 
 _OLD_FORMAT = bytes.fromhex("8a0a6cfc9c46f9206aa85019")  # magic number of the pre-1.6 format
 

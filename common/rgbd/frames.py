@@ -187,7 +187,7 @@ def _says_metric(note: Path) -> bool:
     return storage.read_json(note).get("metric", True)
 
 
-# ------------------------------------------------------------------------------ folders
+# ------------------------------------------------------------------------------ plain folders
 # Frames:      color/NAME.* and depth/NAME.*, or NAME.rgb.* and NAME.depth.* in one folder
 # Intrinsics:  intrinsics.txt or camera.json for all frames, or intrinsics/NAME.txt per frame
 # The folders may have other names, see COLOUR and DEPTH.

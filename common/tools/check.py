@@ -171,7 +171,7 @@ def write_names(path: Path, names: list[str], as_json: bool) -> None:
     print(f"{unstaged(path)}: {plural(len(names), 'name')} to exclude")
 
 
-# ------------------------------------------------------------------------------ check files
+# ------------------------------------------------------------------------------ its files
 
 
 @contextmanager

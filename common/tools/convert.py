@@ -433,7 +433,7 @@ def _fingerprint(path: Path | str, earlier: list | None) -> list:
     return [len(content), 0, zlib.crc32(content)]
 
 
-# ------------------------------------------------------------------------------ held out
+# ------------------------------------------------------------------------------ the split
 
 TRAIN, VAL, BOTH = "train", "val", "both"  # a source's split ("side"); BOTH: its end is held out
 _WORDS = {TRAIN: "training", VAL: "validation", BOTH: "both splits"}
@@ -523,7 +523,7 @@ def report_recordings(out: Path, sides: Mapping[str, str], val: int, unit: str) 
     report_split(out, trained, sum(side != TRAIN for side in sides.values()), val, unit)
 
 
-# ------------------------------------------------------------------------------ proof
+# ------------------------------------------------------------------------------ the proof
 # Some converted samples are read back with the trainer's reader and compared with the source. Code
 # that drops labels reports that with `note_left_out`, and the dropped fractions are printed with
 # their reasons.

@@ -85,7 +85,7 @@ def _is_merged(found: Probes, factors: dict[str, Tensor], stored: Probes) -> boo
     return bool(remaining.min() < total / 10)
 
 
-# ------------------------------------------------------------------------------ card
+# ------------------------------------------------------------------------------ the model card
 # It lists the scores, all weights that the model derives from, and settings for the official code.
 # The licence of
 # third-party weights is read from the README.md beside them, which `hf download` fetches. The
@@ -109,7 +109,7 @@ class System(NamedTuple):
     task: str
     pipeline_tag: str  # one of Hugging Face's tasks
     code: str  # URL of the official code
-    measures: Sequence[Any] = ()  # validation metrics: see scoring/history.py
+    measures: Sequence[Any] = ()  # validation metrics: see scores.py
 
 
 def card_text(system: System, provenance: Provenance, loading: str, notes: Sequence[str]) -> str:

@@ -1,4 +1,4 @@
-"""The papers' benchmarks, for `eval.py --benchmark NAME`.
+"""What the five eval.py share: result files, and the papers' benchmarks for `--benchmark NAME`.
 
 Each system defines its protocols in its configs/benchmarks.yaml: `benchmarks` lists them by name,
 and `shared` holds the keys common to all. A protocol has these keys:
@@ -180,7 +180,7 @@ def comparison(result: dict[str, Any]) -> str:
     return "\n".join(lines)
 
 
-# ------------------------------------------------------------------------------ results
+# ------------------------------------------------------------------------------ result files
 
 # Every JSON result file contains one of these keys
 _SCORES = re.compile(rb'"(per_video|per_pair|per_image|refined|mean)": ')
