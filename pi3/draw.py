@@ -7,12 +7,11 @@ import numpy as np
 from torch import Tensor
 
 from common.draw import BLACK, Scale, at_height, captioned, colorize, contact_sheet, side_by_side
-from common.draw import stacked, text_width, with_captions, with_title
+from common.draw import stacked, text_width, with_captions, with_title, write
 
 from .formats.samples import BATCH_KEYS
 from .nets.geometry import transform
 
-FONT = cv2.FONT_HERSHEY_SIMPLEX
 WHITE = (255, 255, 255)
 ERROR_LIMIT = "25%"  # what red stands for in the error of a `held_out_row`
 ROW_HEIGHT = 256  # pixels, of a `held_out_row`
@@ -28,7 +27,8 @@ def label(image: np.ndarray, text: str) -> np.ndarray:
     """A copy of an image with a line of text on a dark strip at its top."""
     image = image.copy()
     image[:18] //= 3
-    return cv2.putText(image, text, (4, 13), FONT, 0.42, WHITE, 1, cv2.LINE_AA)
+    write(image, text, (4, 13), 0.42, WHITE)
+    return image
 
 
 def depth_pictures(depth: np.ndarray) -> list[np.ndarray]:
@@ -144,12 +144,12 @@ def top_down(
     taken = np.zeros(image.shape[:2], bool)  # by names
     places = np.rint(pixels(poses[:, :3, 3] @ plan)).astype(int).tolist()
     for (x, y), name in zip(places, names, strict=False):
-        (width, height), _ = cv2.getTextSize(name, FONT, 0.5, 1)
+        width, height = text_width(name, 0.5), 12
         x, y = max(0, x - width // 2), y + 2 * height
         box = taken[max(0, y - height) : y + 2, x : x + width + 4]
         if not box.any():
             box[:] = True
-            cv2.putText(image, name, (x, y), FONT, 0.5, (0, 0, 0), 1, cv2.LINE_AA)
+            write(image, name, (x, y), 0.5)
     return image
 
 
@@ -192,7 +192,7 @@ def _overlap_table(shares: np.ndarray, cell: int = 36) -> np.ndarray:
         text = f"{100 * value:.0f}"
         place = (j * cell + (cell - text_width(text, 0.45)) // 2, i * cell + cell // 2 + 5)
         ink = BLACK if is_light[i, j] else WHITE
-        cv2.putText(table, text, place, FONT, 0.45, ink, 1, cv2.LINE_AA)
+        write(table, text, place, 0.45, ink)
     return table
 
 

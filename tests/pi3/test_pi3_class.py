@@ -11,7 +11,7 @@ from test_pi3_own import walk, write_sequence
 from test_pi3_train import NET
 
 from common import data
-from pi3 import eval as evaluation
+from pi3.training import validation
 from pi3 import train
 from pi3.dataset import Mixture, open_split, unpack
 from pi3.draw import draw_batch
@@ -186,8 +186,8 @@ def test_further_keys_reach_the_loss_in_a_mixture_and_in_validation(
 
     original = train.total_loss
     monkeypatch.setattr("pi3.training.pi3x_loss.total_loss", total_loss)
-    monkeypatch.setattr(evaluation, "total_loss", total_loss)
-    monkeypatch.setattr(evaluation, "REFERENCE", 1)
+    monkeypatch.setattr(validation, "total_loss", total_loss)
+    monkeypatch.setattr(validation, "REFERENCE", 1)
     name = f"{home}/mine.py:labelled"
     more = [f"data.sintel.root={name}", "data.weights.sintel=1", "val.first=true", "val.drawn=1"]
     more += ["data.replay=0.3", f"data.replay_from={name}", f"val.keep={name}"]
@@ -249,7 +249,7 @@ def test_optional_keys_and_options(home, tmp_path):
     with pytest.raises(ValueError, match="`camera` applies to files"):
         read(f"{home}/mine.py:same", camera="left")
     refusal = script("pi3/tools/data.py", "pack", f"{home}/mine.py:same", tmp_path / "a", code=2)
-    assert "pack works only on files" in refusal
+    assert "`pack`" in refusal and "mine.py:same" in refusal
 
 
 @pytest.mark.expensive

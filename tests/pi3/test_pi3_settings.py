@@ -193,8 +193,15 @@ def test_an_interrupted_first_conversion_keeps_its_frames(home, tmp_path, monkey
     monkeypatch.setattr(tools, "write_frame", interrupted)
     with pytest.raises(KeyboardInterrupt):
         tools.convert(source, tmp_path / "out", 160, 1, None, {})
+    with pytest.raises(ValueError, match="convert"):
+        RGBDFolder(tmp_path / "out")
+
+    rest = []
+    monkeypatch.setattr(tools, "write_frame", lambda *it: rest.append(it) or write_frame(*it))
+    assert tools.convert(source, tmp_path / "out", 160, 1, None, {}) == []
     reader = RGBDFolder(tmp_path / "out")
-    assert len(reader.numbers(0)) == 3 and not reader.in_metres(0)
+    assert len(reader.numbers(0)) == len(RGBDFolder(source).numbers(0)) == 3 + len(rest)
+    assert not reader.in_metres(0)
 
 
 @pytest.mark.expensive

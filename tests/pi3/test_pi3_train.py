@@ -35,7 +35,8 @@ from pi3 import eval as evaluation
 from pi3 import infer as inference
 from pi3 import train
 from pi3.dataset import Mixture, open_split, unpack
-from pi3.eval import pose_scores, predict, summary, truth_of
+from pi3.inference.network import predict
+from pi3.training.validation import depth_pairs, pose_scores, summary, truth_of
 from pi3 import metrics as metrics_of
 from pi3.loss import total_loss
 from pi3.model import Pi3, as_arrays
@@ -480,7 +481,7 @@ def test_scores_are_those_of_what_inference_gives(scenes, tmp_path, monkeypatch)
     reader = TartanAir(scenes)
     maps = [reader.depth(reader.read(0, number).depth) for number in range(3)]
     out = {"local_points": depth[..., None].repeat(3, -1)}
-    pairs = evaluation._depth_pairs(out, maps, published=False)
+    pairs = depth_pairs(out, maps, published=False)
     want = metrics_of.depth_errors(*pairs, "median")
     words = ["--checkpoint", "small", "--kind", "tartanair", "--data", scenes, "--limit", "1"]
     words += ["--metrics", "depth", "--align", "median", "--out", tmp_path / "scores.json"]
