@@ -285,7 +285,7 @@ def test_the_data_tool_checks_a_class_and_refuses_what_is_for_files(mine, tmp_pa
     assert list(KubricDataset(f"{mine}:Clips", exclude=tmp_path / "bad.txt").names) == list("123")
     for command in (["prepare"], ["index"], ["pack", tmp_path], ["convert", tmp_path]):
         output = script("lbm/tools/data.py", command[0], f"{mine}:Clips", *command[1:], code=2)
-        assert f"{command[0]} works only on files" in output
+        assert command[0] in output and "my_data.py:Clips" in output
 
 
 @pytest.mark.expensive

@@ -1,6 +1,8 @@
 """lbm's results for other programs: tracking backwards, CSV, ImageJ's points, pixel centres."""
 
 import csv
+import errno
+import os
 
 import numpy as np
 import pytest
@@ -69,7 +71,8 @@ def test_csv_has_no_rows_before_a_query_and_overwrites_no_input(words, tmp_path)
     output = script(*words, "--csv", "--points", tmp_path / "tracks.csv", code=2)
     assert "tracks.csv would be overwritten" in output
     output = script(*words[:4], "--out", tmp_path, "--grid", 1, "--max_frames", 1, "--backward")
-    assert "--backward has no effect" in output and "earlier run: tracks.csv" in output
+    assert "--backward has no effect" in output and not (tmp_path / "tracks.csv").exists()
+    assert list(csv.reader((tmp_path / ".set_aside/1/tracks.csv").open())) == rows
 
 
 @pytest.mark.parametrize("miss", [0, 1])
@@ -106,7 +109,7 @@ def test_a_damaged_frame_is_replaced_alike_in_both_directions(words, tmp_path):
         ("frame,slice,x,y\n3,7,5,6\n", 3),
         ("frame,time (s),x,y\n3,0.1,5,6\n", 3),
         ("slice,x,y\n0,5,6\n", "ImageJ counts slices from 1"),
-        ("Time [s],x,y\n3,5,6\n", "has times, not frame numbers"),
+        ("Time [s],x,y\n3,5,6\n", r"Time ?\[s\]"),
     ],
 )
 def test_frames_of_a_table_count_from_zero(text, frame, tmp_path):
@@ -162,3 +165,14 @@ def test_infer_takes_a_config_without_a_rate_for_the_backbone(tmp_path):
         write_image(tmp_path / f"clip/{number}.png", np.zeros((32, 32, 3), np.uint8))
     script("lbm/infer.py", tmp_path / "clip", *words, "--out", tmp_path / "out")
     assert any((tmp_path / "out").rglob("tracks.npz"))
+
+
+def test_a_failing_disk_is_no_damaged_frame(words, tmp_path, monkeypatch):
+    def read(path):
+        if path.name == "2.png":
+            raise OSError(errno.EIO, os.strerror(errno.EIO), str(path))
+        return read_image(path), None
+
+    monkeypatch.setattr("lbm.inference.video.read_visible", read)
+    with pytest.raises(OSError, match=r"2\.png"):
+        list(infer.Video(tmp_path / "frames"))
