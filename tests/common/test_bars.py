@@ -2,15 +2,13 @@
 
 import re
 import threading
-from unittest import mock
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 import runs
 
-from common import dist
-from common import bars
-from common import watch
+from common import bars, dist, watch
 from common.bars import progress_bar
 
 

@@ -1,4 +1,4 @@
-"""No cache serves a file's old content, and a training does not pay for that with each sample."""
+"""No cache serves a file's old content, and an unchanged file is read once."""
 
 import json
 import os
@@ -10,16 +10,12 @@ import cv2
 import numpy as np
 import pytest
 
-from common import data
-from common.files import storage
-from common.files import packed
-from common.tools import commands
+from common import scope
+from common.files import packed, storage
 from common.files.cameras import read_camera
 from common.files.images import read_image
-from common import scope
-from common.rgbd import frames
-from common.rgbd import scenes
-from common.rgbd import tartanair
+from common.rgbd import frames, scenes, tartanair
+from common.tools import commands
 from common.user_data import UserSet
 from mvdiff.inference.masks import find_mask
 from pi3.formats import eth3d, nrgbd, re10k, tum
@@ -98,48 +94,6 @@ def test_the_latest_results_are_kept_by_their_arguments(tmp_path):
     read = storage.until_changed(lambda path, key: calls.append(key) or key, size=2)
     assert "".join(read(path, key) for key in "abacab") == "abacab"
     assert calls == list("abcb")
-
-
-def test_only_a_running_training_keeps_what_it_has_read(counted, tmp_path):
-    text_of, _ = counted
-    path = tmp_path / "a.txt"
-    assert text_of(write(path, "before")) == "before"
-    for text in ("first", "second"):
-        with training():
-            assert text_of(write(path, text)) == text
-            assert text_of(write(path, "meanwhile")) == text
-    assert text_of(path) == "meanwhile"
-    with scope.running(scope.Command(print)):
-        assert [text_of(write(path, text)) for text in "ab"] == ["a", "b"]
-
-
-class Checks:
-    """Samples that say how often their file has been checked so far."""
-
-    def __init__(self, path: Path):
-        self.path, self.checks = path, []
-        self.read = storage.until_changed(storage.read_text, files=self.files)
-
-    def files(self, path: Path) -> list[Path]:
-        self.checks.append(path)
-        return [path]
-
-    def __getitem__(self, key: int) -> dict:
-        self.read(self.path)
-        return {"checks": np.array(len(self.checks))}
-
-
-@pytest.mark.parametrize(
-    "can_fork, workers",
-    [(True, 0), (True, 1), (False, 1)],
-    ids=["alone", "processes", "threads"],
-)
-def test_a_training_checks_a_file_once(can_fork, workers, tmp_path, monkeypatch):
-    monkeypatch.setattr(data.system, "CAN_FORK", can_fork)
-    samples = Checks(write(tmp_path / "a.txt", "one"))
-    with training():
-        batches = list(data.loader(samples, [[0], [1], [2]], workers))
-    assert [int(batch["checks"][0]) for batch in batches] == [1, 1, 1]
 
 
 def test_a_packed_set_that_is_replaced_is_opened_anew(counted, tmp_path, monkeypatch):
@@ -271,14 +225,14 @@ def test_a_rewritten_file_is_served_anew(name, tmp_path):
 
 
 @pytest.mark.parametrize("name", CACHES)
-def test_a_training_looks_at_no_file_twice(name, tmp_path):
+def test_an_unchanged_file_is_not_read_again(name, tmp_path):
     _, version_in = CACHES[name]
     write_version(tmp_path / "set", name, 1)
-    with training():
-        version_in(tmp_path / "set")
-        with mock.patch.object(storage, "os", wraps=os) as system:
-            assert version_in(tmp_path / "set") == 1
-    assert system.mock_calls == []
+    age(tmp_path)
+    version_in(tmp_path / "set")
+    with mock.patch.object(storage, "read_file", wraps=storage.read_file) as read:
+        assert version_in(tmp_path / "set") == 1
+    read.assert_not_called()
 
 
 # ------------------------------------------------------------------------------ 16-bit frames
@@ -316,15 +270,13 @@ def test_shuffled_reads_from_many_folders_list_none_of_them_again(tmp_path):
     assert listing.call_count == 0
 
 
-def test_a_training_measures_a_series_once(tmp_path):
+def test_a_series_is_measured_once(tmp_path):
     paths = [write(tmp_path / f"{n}.png", ramp(0, 4095 if n == 0 else 1023)) for n in range(12)]
-    with training():
-        assert read_image(paths[0]).max() == 255
-        with (
-            mock.patch.object(storage, "os", wraps=os) as system,
-            mock.patch.object(storage, "list_files") as listing,
-            mock.patch.object(cv2, "imdecode", wraps=cv2.imdecode) as decode,
-        ):
-            assert {read_image(path).max() for path in paths[1:]} == {63}
-        assert (system.mock_calls, listing.call_count, decode.call_count) == ([], 0, 11)
-        assert read_image(write(tmp_path / "late.png", ramp(0, 1023))).max() == 255
+    age(tmp_path)
+    assert read_image(paths[0]).max() == 255
+    with (
+        mock.patch.object(storage, "list_files") as listing,
+        mock.patch.object(cv2, "imdecode", wraps=cv2.imdecode) as decode,
+    ):
+        assert {read_image(path).max() for path in paths[1:]} == {63}
+    assert (listing.call_count, decode.call_count) == (0, 11)

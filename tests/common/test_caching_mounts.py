@@ -6,13 +6,14 @@ import io
 import os
 from importlib import import_module
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import runs
 from repetitions import one_of
 from test_known_sources import ALL, OPTIONS, project  # noqa: F401
-from test_workspace import train  # noqa: F401
 from test_run_sequences import files_in, home  # noqa: F401
+from test_workspace import train  # noqa: F401
 
 from common import checkpoint
 from common.files import disk
@@ -55,21 +56,25 @@ def test_the_folder_above_a_workspace_need_not_be_listable(train, monkeypatch): 
         assert list(train(workspace="users/run", max_steps=step).weights) == [step]
 
 
-def test_the_holder_of_a_lock_reaches_the_server(tmp_path, monkeypatch):
-    synced = []
-    read = lambda descriptor: Path(f"/proc/self/fd/{descriptor}").read_text()
-    monkeypatch.setattr(os, "fsync", lambda descriptor: synced.append(read(descriptor)))
-    with disk.lock(tmp_path):
-        assert synced and synced[-1].endswith(f"pid {os.getpid()}")
-
-
-def test_a_lock_is_taken_on_a_mount_without_fsync(tmp_path, monkeypatch):
-    def refuse(_):
-        raise OSError(errno.EINVAL, os.strerror(errno.EINVAL))
-
-    monkeypatch.setattr(os, "fsync", refuse)
-    with disk.lock(tmp_path):
+def test_the_holder_of_a_lock_is_named_until_it_ends(tmp_path):
+    with disk.locking_run(tmp_path):
+        for _ in range(2):  # a refusal leaves the lock in place
+            with pytest.raises(ValueError, match=f"pid {os.getpid()}"), disk.locking_run(tmp_path):
+                pass
+    with disk.locking_run(tmp_path):
         assert (tmp_path / "lock").read_text().endswith(f"pid {os.getpid()}")
+
+
+@pytest.mark.parametrize(
+    ("call", "number"),
+    [("os.fsync", errno.EINVAL), ("fcntl.flock", errno.ENOSYS), ("fcntl.flock", errno.ENOLCK)],
+)
+def test_a_run_starts_on_a_mount_without_fsync_or_locks(call, number, tmp_path, monkeypatch):
+    monkeypatch.setattr(call, mock.Mock(side_effect=OSError(number, os.strerror(number))))
+    for _ in range(2):
+        with disk.locking_run(tmp_path):
+            assert (tmp_path / "lock").read_text().endswith(f"pid {os.getpid()}")
+        (tmp_path / ".lock").touch()  # as a killed run leaves it
 
 
 def forbid_appending(monkeypatch, mount: Path) -> list[Path]:

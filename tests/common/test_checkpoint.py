@@ -27,13 +27,8 @@ from test_run_sequences import files_in, home, weight_in  # noqa: F401
 from test_workspace import refusal, steps_in, train  # noqa: F401
 from trivial import parse
 
-from common import checkpoint
-from common import migrate
-from common import optim
-from common import resume
-from common import watch
-from common.weights import fit_weights, read_weights
-from common.weights import find_weights
+from common import checkpoint, migrate, optim, resume, watch
+from common.weights import find_weights, fit_weights, read_weights
 from moge import command_line as moge
 
 FULL = OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))

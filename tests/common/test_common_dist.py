@@ -9,8 +9,7 @@ import forks
 import pytest
 import torch
 
-from common import dist
-from common import errors
+from common import dist, errors
 
 
 def write_script(tmp_path, script: str) -> None:

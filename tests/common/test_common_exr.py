@@ -75,7 +75,7 @@ BROKEN = {
         SOUND.replace(WINDOW, struct.pack("<4i", 0, 0, 99999, 99999)),
         "the limit is 100 million",
     ),
-    "large": (SOUND.replace(WINDOW, struct.pack("<4i", 0, 0, 9999, 9999)), "truncated"),
+    "large": (SOUND.replace(WINDOW, struct.pack("<4i", 0, 0, 9999, 9999)), "header claims more"),
     "a part": (SOUND.replace(WINDOW, struct.pack("<4i", 0, 1, 14, 40), 1), "a part of an image"),
 }
 

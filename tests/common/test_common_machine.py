@@ -6,8 +6,7 @@ import sys
 import pytest
 import torch
 
-from common import gpu
-from common import dist
+from common import dist, gpu
 
 NEWEST = ["sm_75", "sm_80", "sm_86", "sm_90a", "sm_120", "compute_120"]
 

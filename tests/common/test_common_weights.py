@@ -1,6 +1,7 @@
 """Which weights a name means, and what files of weights may look like."""
 
 import json
+import shutil
 import sys
 import zipfile
 from functools import cache
@@ -12,11 +13,9 @@ from repetitions import one_of
 from runs import ROOT
 from torch import nn
 
-from common.tensors import load_torch
-from common.weights import fit_weights, read_weights, write_small
 from common import hub
-from common.weights import find_weights
-from common.weights import advise, describe
+from common.tensors import load_torch
+from common.weights import advise, describe, find_weights, fit_weights, read_weights, write_small
 
 FOLDERS = ("lbm", "stereo", "moge", "pi3", "mvdiff")
 
@@ -59,6 +58,16 @@ def test_a_run_stopped_at_any_moment_means_its_best_weights(moment, tmp_path):
     file, words = MEANT[moment]
     assert find_weights(run) == find_weights(run / "checkpoint") == run / "checkpoint" / file
     assert describe(run).startswith(f"{run}, {words}")
+
+
+@pytest.mark.parametrize("best", [None, {"step": 300}])
+def test_an_export_in_a_runs_folder_does_not_hide_its_weights(best, tmp_path):
+    run = write_run(tmp_path / "run", LATER if best else {}, best, 300, 400)
+    meant = find_weights(run)
+    (run / "model.safetensors").touch()
+    assert find_weights(run) == meant
+    shutil.rmtree(run / "checkpoint")
+    assert find_weights(run) == run / "model.safetensors"
 
 
 def test_unreadable_scores_leave_the_best_weights(tmp_path):

@@ -15,10 +15,9 @@ from runs import ROOT, script
 from systems import NAMES
 
 from common import config
-from common.command_line import refuse_idle
 from common import options as parsing
-from common.options import is_shipped
-from common.options import NULLABLE, Schema
+from common.command_line import refuse_idle
+from common.options import NULLABLE, Schema, is_shipped
 
 REFERENCE = """\
 # where results go

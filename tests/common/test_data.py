@@ -2,12 +2,12 @@
 restarts.
 """
 
-import pickle
-import tracemalloc
 import os
+import pickle
 import signal
 import tempfile
 import time
+import tracemalloc
 from itertools import count, islice
 from types import SimpleNamespace
 
@@ -15,13 +15,9 @@ import numpy as np
 import pytest
 import torch
 
-from common import config
-from common import data
-from common import dist
+from common import config, data, dist, system, watch
 from common.files import storage
 from common.log import Logger
-from common import system
-from common import watch
 from lbm.readers import load_pickle
 
 

@@ -1,52 +1,38 @@
-"""Workers share a user's data set, and reseed the generators that its items draw from."""
+"""Workers inherit a user's data set or build their own, and all see the same split."""
 
-import os
+from unittest import mock
 
 import numpy as np
 import pytest
 
-from common import data
-from common import ranks
-from common import user_code
-from common.user_data import UserSet
+from common import data, dist
+from common.user_data import RepeatCheck, UserSet
 
 FILE = """
-import random
-from functools import cache
 from random import uniform
 import numpy as np, torch
 from numpy.random import rand
 
-def from_torch():
-    generator = torch.Generator()
-    generator.seed()
-    return generator
-
-@cache
-def cached():
-    return np.random.default_rng()
-
 at_top = np.random.default_rng()
 
 class Transform:
-    def __init__(self):
-        self.rng = random.Random()
+    pass
 
 class Set:
-    rng = None
+    held = None
     def __init__(self):
         self.table = []
         self.split = np.random.default_rng(0)
         self.order = self.split.permutation(8)
-        self.transforms = [Transform()]
-    def lazily(self, make, owner=None):
-        (owner or self).rng = self.rng or make()
-        return self.rng
+    def lazily(self, make):
+        self.held = self.held or make()
+        return self.held
     def __len__(self):
         return 8
     def __getitem__(self, index):
         return {"x": float(DRAW)}
 """
+OPENS = " + 0 * self.lazily(lambda: open(__file__)).fileno()"
 
 
 def opened(folder, draw: str, text: str = FILE) -> UserSet:
@@ -57,51 +43,43 @@ def opened(folder, draw: str, text: str = FILE) -> UserSet:
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize(
-    "draw",
-    [
-        "self.lazily(np.random.default_rng).random()",
-        "self.lazily(np.random.RandomState).rand()",
-        "self.lazily(random.Random, Set).random()",
-        "torch.rand((), generator=self.lazily(from_torch), dtype=float)",
-        "at_top.random()",
-        "cached().random()",
-    ],
-)
-def test_workers_draw_different_numbers(draw, tmp_path):
-    assert len(set(draws_of_workers(opened(tmp_path, draw), 4))) == 4
+@pytest.mark.parametrize("opens", ["", OPENS], ids=["inherited", "built again"])
+def test_workers_draw_different_numbers_from_the_global_generators(opens, tmp_path):
+    source = opened(tmp_path, f"uniform(0, 1) + rand() + torch.rand(()){opens}")
+    found = draws_of_workers(source, 4)
+    assert len(set(found)) == 4 and found == [source.item(i).value("x") for i in range(4)]
 
 
-@pytest.mark.expensive
-def test_long_lists_of_data_hide_no_generator(tmp_path):
-    text = FILE.replace("table = []", "table = [list(range(200)) for _ in range(2000)]")
-    source = opened(tmp_path, "self.transforms[0].rng.random()", text)
-    assert len(set(draws_of_workers(source, 4))) == 4
-
-
-@pytest.mark.parametrize(
-    "draw", ["self.order[index]", "uniform(0, 1) + rand()", "np.random.default_rng().random()"]
-)
-def test_other_data_sets_stay_shared(draw, tmp_path):
-    source = opened(tmp_path, draw)
-    built = user_code.built_of(source.file)[source._key]
-    user_code.prepare_workers()
-    assert user_code.built_of(source.file)[source._key] is built
+@pytest.mark.parametrize("draw", ["at_top.random()", "self.split.random()"])
+def test_a_generator_of_the_class_is_named(draw, tmp_path):
+    log = mock.Mock()
+    RepeatCheck(opened(tmp_path, draw), log)
+    assert "mine.py:Set[0]" in log.text.call_args.args[0]
 
 
 def draws_of_workers(source: UserSet, count: int) -> list[float]:
-    read = data.Guarded(lambda key, attempt: source.item(key).further()[1])
-    return [batch["x"].item() for batch in data.loader(read, [[i] for i in range(count)], 2)]
+    check = RepeatCheck(source, mock.Mock())
+
+    def read(key, attempt):
+        check.check_worker()
+        return source.item(key).further()[1]
+
+    batches = data.loader(data.Guarded(read), [[i] for i in range(count)], 2)
+    return [batch["x"].item() for batch in batches]
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("opens", ["", " + 0 * self.lazily(lambda: open(__file__)).fileno()"])
-def test_workers_keep_an_unseeded_split(opens, tmp_path):
-    text = FILE.replace("default_rng(0)", "default_rng()")
-    source = opened(tmp_path, f"self.order[index] + at_top.random() / 2{opens}", text)
-    found = draws_of_workers(source, 8)
-    assert [int(x) for x in found] == [int(source.item(i).value("x")) for i in range(8)]
-    assert len({round(x % 1, 9) for x in found[2:]}) == 6
+def test_workers_inherit_an_unseeded_split(tmp_path):
+    source = opened(tmp_path, "self.order[index]", FILE.replace("rng(0)", "rng()"))
+    assert draws_of_workers(source, 8) == [source.item(i).value("x") for i in range(8)]
+
+
+@pytest.mark.expensive
+def test_an_unseeded_split_is_refused_if_each_worker_would_draw_its_own(tmp_path):
+    text = FILE.replace("self.split.permutation(8)", "at_top.random(8)")
+    source = opened(tmp_path, f"self.order[index]{OPENS}", text)
+    with pytest.raises(dist.Failure, match=r"mine\.py:Set\[0\]"):
+        draws_of_workers(source, 8)
 
 
 @pytest.mark.expensive
@@ -118,55 +96,25 @@ def test_workers_that_build_a_copy_keep_a_split_drawn_from_the_files_generator(t
         "self.split.permutation(8)", "at_top.permutation(8); self.f = open(__file__)"
     )
     text = text.replace("at_top = np.random.default_rng()", "at_top = np.random.default_rng(0)")
-    source = opened(tmp_path, "self.order[index] + at_top.random() / 2", text)
-    found = draws_of_workers(source, 8)
-    assert [int(x) for x in found] == np.random.default_rng(0).permutation(8).tolist()
-    assert len({round(x % 1, 9) for x in found[2:]}) == 6
+    source = opened(tmp_path, "self.order[index]", text)
+    assert draws_of_workers(source, 8) == np.random.default_rng(0).permutation(8).tolist()
 
 
 @pytest.mark.expensive
-def test_a_seeded_generator_differs_between_workers_but_not_between_runs(tmp_path):
-    runs = []
-    for folder in (tmp_path / "a", tmp_path / "b"):
-        folder.mkdir()
-        runs.append(draws_of_workers(opened(folder, "self.split.random()"), 4))
-    assert runs[0] == runs[1] and len(set(runs[0])) == 4
-
-
-@pytest.mark.expensive
-def test_a_seeded_generator_differs_between_ranks(tmp_path, monkeypatch):
-    source = opened(tmp_path, "self.split.random()")
-    first = draws_of_workers(source, 4)
-    monkeypatch.setattr(ranks, "rank", lambda: 1)
-    assert set(first).isdisjoint(draws_of_workers(source, 4))
-
-
-@pytest.mark.expensive
-def test_a_second_data_set_does_not_hide_the_draws_of_the_first(tmp_path):
-    text = FILE.replace("DRAW", "at_top.random()") + "Other = [{'x': 0}]"
-    (tmp_path / "mine.py").write_text(text)
-    source = UserSet(f"{tmp_path}/mine.py:Set")
-    source.item(0)
-    UserSet(f"{tmp_path}/mine.py:Other")
-    assert user_code.draws_from_own_generator(source.file)
-
-
-@pytest.mark.expensive
-def test_items_may_hold_objects_of_the_files_own_classes(tmp_path):
-    text = FILE.replace("float(DRAW)", "DRAW, 'transform': self.transforms[0]")
-    source = opened(tmp_path, "at_top.random()", text)
+@pytest.mark.parametrize("opens", ["", OPENS], ids=["inherited", "built again"])
+def test_items_may_hold_objects_of_the_files_own_classes(opens, tmp_path):
+    text = FILE.replace("float(DRAW)", "DRAW, 'transform': Transform()")
+    source = opened(tmp_path, f"rand(){opens}", text)
     read = data.Guarded(lambda key, attempt: source.item(key).further()[1])
     batches = list(data.loader(read, [[0], [1]], 2))
     assert [type(batch["transform"][0]).__name__ for batch in batches] == 2 * ["Transform"]
-    assert batches[0]["x"] != batches[1]["x"]
 
 
 @pytest.mark.expensive
-def test_workers_leave_the_temporary_files_of_the_main_process(tmp_path):
-    unpacking = "self.folder = __import__('tempfile').TemporaryDirectory()\n        self.table ="
-    source = opened(tmp_path, "at_top.random()", FILE.replace("self.table =", unpacking))
-    read = data.Guarded(lambda key, attempt: source.item(key).further()[1])
-    assert len(list(data.loader(read, [[0]], 1))) == 1
-    dataset, _ = user_code.built_of(source.file)[source._key]
-    with dataset.folder as folder:
-        assert os.path.isdir(folder)
+@pytest.mark.parametrize("opens", ["", OPENS], ids=["inherited", "built again"])
+def test_workers_leave_the_temporary_files_of_the_main_process(opens, tmp_path):
+    unpacking = f"self.folder = __import__('tempfile').TemporaryDirectory(dir={str(tmp_path)!r})"
+    source = opened(tmp_path, f"rand(){opens}", FILE.replace("self.table = []", unpacking))
+    (folder,) = tmp_path.glob("tmp*")
+    assert len(draws_of_workers(source, 2)) == 2
+    assert folder.is_dir()

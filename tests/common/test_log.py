@@ -20,11 +20,11 @@ from tensorboard.util import tensor_util
 from test_run_sequences import home  # noqa: F401
 from test_workspace import train  # noqa: F401
 
-from common.tools import inference
 from common import log
-from common.tools.inference import write_points
 from common.files import images as io
 from common.log import Logger, due
+from common.tools import inference
+from common.tools.inference import write_points
 
 
 def lines(folder) -> list[dict]:

@@ -1,4 +1,4 @@
-"""A header that names the columns of a point table is used; a guess comes with a warning."""
+"""A header that names the columns of a point table is used; no column is guessed."""
 
 from itertools import permutations, product
 
@@ -16,22 +16,36 @@ SILENT = {
     "in a comment": "# point,frame,x,y,comment\n7,0,60.5,40,\n8,2,30,70,\n",
     "units between spaces": "x (px) y (px) frame\n60.5 40 0\n30 70 2\n",
     "index of R": '"frame","x","y"\n"1",0,60.5,40\n"2",2,30,70\n',
+    "row names of R": '"frame","x","y"\n"a",0,60.5,40\n"b",2,30,70\n',
+    "a comma and a space": "frame, x, y\n0, 60.5, 40\n2, 30, 70\n",
+    "a title above tabs": "Points of clip 3\npoint\tframe\tx\ty\n0\t0\t60.5\t40\n1\t2\t30\t70\n",
+    "a note in the header": "# frame, y, x (pixels, from top left)\n0,40,60.5\n2,70,30\n",
+    "a comment in the same order": "# points (frame, x, y)\n0,60.5,40\n2,30,70\n",
+    "synonyms": "y_px,x_px,query_frame\n40,60.5,0\n70,30,2\n",
     "a heading": "Points of clip 3,,,\n0,60.5,40,\n2,30,70,\n",
-    "unknown names": "frame,nose_x,nose_y,comment\n0,60.5,40,\n2,30,70,\n",
+    "a remark after a row": "0,60.5,40  # nose\n2,30,70\n",
     "units of other columns": "frame,x (px),y (px),pos_x (m)\n0,60.5,40,1.1\n2,30,70,0.3\n",
 }
-GUESSED = {
-    "x (µm)": "frame,x (µm),y (µm)\n0,60.5,40\n2,30,70\n",
-    "POSITION_X [mm]": "frame,POSITION_X [mm],POSITION_Y [mm]\n0,60.5,40\n2,30,70\n",
-    "x (mm)": "frame,x,y\n,mm,mm\n0,60.5,40\n2,30,70\n",
-    "x (%)": "# frame, x (%), y (%)\n0,60.5,40\n2,30,70\n",
-    "first 3 of 4 columns": "0,60.5,40,1\n2,30,70,1\n",
-    "(unnamed), frame, x, y": "frame,x,y\n9,0,60.5,40\n5,2,30,70\n",
-    "(unnamed), frame, x": "frame,x,y\n0,0,60.5,40\n2,2,30,70\n",
-    "are read as frame": "x y frame comment\n(px) (px) (n) (text)\n0 60.5 40\n2 30 70\n",
-    "point, frame, x, y, (unnamed)": "point,frame,x,y\n7,0,60.5,40,1,1\n8,2,30,70,1,1\n",
-    "first columns": "nose_x,nose_y,frame,comment\n0,60.5,40,\n2,30,70,\n",
-    "read as frame, x, y": "frame number x y score\n0 60.5 40 0.9\n2 30 70 0.8\n",
+UNCLEAR = {
+    "micrometres": "frame,x (µm),y (µm)\n0,60.5,40\n2,30,70\n",
+    "millimetres": "frame,POSITION_X [mm],POSITION_Y [mm]\n0,60.5,40\n2,30,70\n",
+    "a row of units": "frame,x,y\n,mm,mm\n0,60.5,40\n2,30,70\n",
+    "per cent": "# frame, x (%), y (%)\n0,60.5,40\n2,30,70\n",
+    "a unit below a title": "Points\n# x (mm), y (mm), frame\n60.5,40,0\n30,70,2\n",
+    "four columns": "0,0,60,40\n1,0,30,70\n",
+    "an unnamed first column": "frame,x,y\n9,0,60.5,40\n5,2,30,70\n",
+    "an unnamed last column": "frame,x,y\n0,60.5,40,1\n2,30,70,1\n",
+    "two unnamed columns": "point,frame,x,y\n7,0,60.5,40,1,1\n8,2,30,70,1,1\n",
+    "a name too many": "x y frame comment\n(px) (px) (n) (text)\n0 60.5 40\n2 30 70\n",
+    "unknown names": "nose_x,nose_y,frame,comment\n0,60.5,40,\n2,30,70,\n",
+    "a name of two words": "frame number x y score\n0 60.5 40 0.9\n2 30 70 0.8\n",
+    "unknown names in a comment": "Points\n# nose_x,nose_y,frame\n0,60.5,40\n2,30,70\n",
+    "another order in prose": "Points\n# columns: x y frame\n0,60.5,40\n2,30,70\n",
+    "a comment against the header": "# x,y,frame\ny,frame,x\n40,0,60.5\n70,2,30\n",
+    "two comments": "# x,y,frame\n# y,frame,x\n40,0,60.5\n70,2,30\n",
+    "two decimal marks": "frame;x;y\n0;60,5;40\n2;30.5;70\n",
+    "thousands": 'frame,x,y\n0,"1,320",40\n2,30,70\n',
+    "thousands and decimals": "frame;x;y\n0;1.320,5;40\n2;30;70\n",
 }
 
 
@@ -47,11 +61,10 @@ def test_a_clear_table_is_read_without_a_warning(kind, tmp_path, capsys):
     assert capsys.readouterr().out == ""
 
 
-@pytest.mark.parametrize("named", GUESSED)
-def test_a_guess_is_named(named, tmp_path, capsys):
-    assert read(tmp_path, GUESSED[named]) == POINTS
-    said = capsys.readouterr().out
-    assert "WARNING" in said and named in said.replace(str(tmp_path), "")
+@pytest.mark.parametrize("kind", UNCLEAR)
+def test_a_table_that_needs_a_guess_is_refused(kind, tmp_path):
+    with pytest.raises(ValueError, match=r"points\.csv"):
+        read(tmp_path, UNCLEAR[kind])
 
 
 def test_the_header_rows_of_trackmate_get_a_remedy(tmp_path):
@@ -82,22 +95,14 @@ def test_a_commented_header_counts_anywhere_above_the_data(kind, separator, tmp_
     assert capsys.readouterr().out == ""
 
 
-def test_the_unit_in_a_commented_header_below_a_title_is_checked(tmp_path, capsys):
-    assert read(tmp_path, "Points\n# x (mm), y (mm), frame\n60.5,40,0\n30,70,2\n") == POINTS
-    assert "the column x (mm) is read as pixels" in capsys.readouterr().out
-
-
 NO_HEADERS = {
-    "prose": "Points\n# x and y of each frame\n0,60.5,40\n2,30,70\n",
-    "prose with a word for each column": "Points\n# y per frame\n0,60.5,40\n2,30,70\n",
-    "a sentence": "# x grows to the right, y down, frame 0 is first\n#\n0,60.5,40\n2,30,70\n",
+    "prose": "Points\n# clicked in the first frame\n0,60.5,40\n2,30,70\n",
+    "prose with a word for each column": "Points\n# clicked by Anna\n0,60.5,40\n2,30,70\n",
+    "a sentence": "# x grows to the right, y down\n#\n0,60.5,40\n2,30,70\n",
     "below the data": "0,60.5,40\n2,30,70\n# x,y,frame\n",
     "inside the data": "0,60.5,40\n# x,y,frame\n2,30,70\n",
-    "above a header": "Points\n# x,y,frame\ny,frame,x\n40,0,60.5\n70,2,30\n",
-    "below a header": "y,frame,x\n# x,y,frame\n40,0,60.5\n70,2,30\n",
-    "below a longer header": "Clip 3\nframe,x,y,note\n# x y frame\n0,60.5,40\n2,30,70\n",
-    "prose in capitals": "Points\n# X Y Position Per Frame\n0,60.5,40\n2,30,70\n",
-    "above a later comment": "Points\n# x,y,frame\n# y,frame,x\n40,0,60.5\n70,2,30\n",
+    "above a header": "# x and y of each frame\ny,frame,x\n40,0,60.5\n70,2,30\n",
+    "below a header": "y,frame,x\n# x and y of each frame\n40,0,60.5\n70,2,30\n",
 }
 
 
@@ -105,13 +110,6 @@ NO_HEADERS = {
 def test_other_comments_do_not_name_the_columns(kind, tmp_path, capsys):
     assert read(tmp_path, NO_HEADERS[kind]) == POINTS
     assert capsys.readouterr().out == ""
-
-
-@pytest.mark.parametrize("comment", ["# nose_x,nose_y,frame", "# columns: x y frame"])
-def test_a_comment_that_suggests_another_order_is_named(comment, tmp_path, capsys):
-    assert read(tmp_path, f"Points\n{comment}\n0,60.5,40\n2,30,70\n") == POINTS
-    said = capsys.readouterr().out
-    assert f"'{comment}' is not taken as a header, so the columns are read as frame, x, y" in said
 
 
 @pytest.mark.parametrize("kind", AROUND)

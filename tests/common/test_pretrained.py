@@ -5,12 +5,12 @@ import json
 import pytest
 import torch
 from runs import generated
-from safetensors.torch import load_file, save_file
+from safetensors.torch import load_file
 
-from common.config import read
-from common.weights import read_weights, write_small
 from common import pretrained
+from common.config import read
 from common.lora import add_lora, is_factor, merge
+from common.weights import read_weights, write_small
 from moge.dataset import MoGeDataset
 from moge.weights import build
 
@@ -96,17 +96,3 @@ def test_views_repeat(tmp_path_factory):
     first = [dataset.read((position, 28, 28))["image"].tobytes() for position in range(3)]
     then = [dataset.read((position, 28, 28))["image"].tobytes() for position in range(3, 30)]
     assert len(set(first)) == 3 and set(then) == set(first)
-
-
-def test_the_small_network_where_there_is_no_hub(tmp_path, monkeypatch, capsys):
-    def refuse(name, **_):
-        raise OSError(f"no connection to {name}\nat all")
-
-    assert pretrained.included(tmp_path) == "small"
-    save_file({"x": torch.ones(1)}, tmp_path / "base.safetensors", {"encoder": ""})
-    monkeypatch.setattr(pretrained.hub, "download", refuse)
-    assert pretrained.included(tmp_path) == "small"
-    (line,) = capsys.readouterr().out.splitlines()
-    assert line.endswith("no connection to facebook/dinov2-small")
-    monkeypatch.setattr(pretrained.hub, "download", lambda name, **_: name)
-    assert pretrained.included(tmp_path) == "base"

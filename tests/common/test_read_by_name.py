@@ -323,7 +323,7 @@ POINTS = ("frame", "x", "y")
     ("text", "names"),
     [
         ("# frame, y (px), x (px)\n0, 2, 1", POINTS),
-        ("# x and y per frame\n0 1 2", POINTS),
+        ("# per frame: x and y\n0 1 2", POINTS),
         ("# time (s) x y z qw qx qy qz\n0 1 2 3 7 4 5 6", TRAJECTORY),
         ("# ts (s) x y z qx qy qz qw\n0 1 2 3 4 5 6 7", TRAJECTORY),
         ("# time (s) x y z rx ry rz rw\n0 1 2 3 4 5 6 7", TRAJECTORY),
@@ -334,7 +334,7 @@ def test_a_comment_above_a_table(text, names, write):
 
 
 def test_a_header_in_another_order_that_does_not_fit_is_refused(write):
-    with pytest.raises(ValueError, match="4 names for 3 columns"):
+    with pytest.raises(ValueError, match="frame number y x"):
         read_table(write("# frame number y x\n0 2 1\n"), 3, POINTS)
 
 

@@ -11,8 +11,8 @@ import runs
 
 from common import config
 from common.log import Logger
-from common.run_data import RunData
 from common.replay import reference_set
+from common.run_data import RunData
 from synth import moge
 
 OPTIONS = "--scenes 0 --val_scenes 3 --size 16x16"

@@ -16,7 +16,6 @@ from runs import ROOT
 
 import common
 from common import source
-from common import user_code
 from common.user_data import UserSet
 
 DATA = """
@@ -31,7 +30,6 @@ class Set:
 def train(tmp_path, monkeypatch):
     """Runs a command of trivial.py, whose folder is `mine` with a loss.py: 8 steps."""
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(user_code, "_files", {})
     Path("mine/nets").mkdir(parents=True)
     shutil.copy(ROOT / "lbm" / "__init__.py", "mine")
     for name in ("loss.py", "nets/head.py"):

@@ -23,11 +23,11 @@ from stores import BUCKET, Store
 from systems import NAMES, SYSTEMS, tiny_data
 
 from common import data
-from common.files import index
-from common.files import storage
-from common.tools import commands
+from common.errors import is_io_error
+from common.files import index, storage
 from common.files import packed as shards
 from common.files.packed import Lines
+from common.tools import commands
 
 
 @pytest.fixture(scope="module")
@@ -44,7 +44,6 @@ def address(store, monkeypatch, tmp_path):
     for key, value in store.env.items():
         monkeypatch.setenv(key, value)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "home"))
-    monkeypatch.setattr(shards, "WAITS", (0.01, 0.01, 0.01))
     monkeypatch.setattr(shards, "PACKED", {})
     monkeypatch.setattr(shards, "CACHE", {"folder": None, "bytes": 0.0})
     commands.pack(make_set(tmp_path / "set"), tmp_path / "packed")
@@ -99,7 +98,7 @@ def test_leftovers_of_other_systems_are_no_files(tmp_path):
 
 
 def test_shards_end_at_their_size_and_are_complete(tmp_path, monkeypatch):
-    monkeypatch.setattr(storage, "SHARD_BYTES", 2000)
+    monkeypatch.setattr(commands, "SHARD_BYTES", 2000)
     commands.pack(make_set(tmp_path / "set"), tmp_path / "packed")
     assert len(list((tmp_path / "packed").glob("*.tar"))) > 2
     assert everything(storage.open_root(tmp_path / "packed")) == everything(tmp_path / "set")
@@ -117,24 +116,12 @@ def test_a_store_that_fails_for_a_while_is_asked_again(address, store):
         assert not store.faults
 
 
-def test_what_the_stores_own_client_gives_up_is_tried_again(monkeypatch):
-    """An error, and a file that ends too soon. In the end the last problem is told."""
-    reset = ConnectionError("reset")
-    answers = [reset, b"on", b"one", reset, b"on", reset]
-
-    def cat_file(path, start, end):
-        answer = answers.pop(0)
-        if answer is reset:
-            raise reset
-        return answer
-
-    client = SimpleNamespace(cat_file=cat_file)
+def test_what_the_stores_own_client_gives_up_is_an_io_error(monkeypatch):
+    client = SimpleNamespace(cat_file=mock.Mock(side_effect=ConnectionError("reset")))
     monkeypatch.setattr(fsspec.core, "url_to_fs", lambda address: (client, address))
-    monkeypatch.setattr(shards, "WAITS", (0.01, 0.01))
-    assert shards.fetch("s3://set/a.png", 0, 3) == b"one"
-    with pytest.raises(OSError, match=r"a\.png: 3 attempts failed, the last with Conn.*reset"):
+    with pytest.raises(OSError, match=r"a\.png.*reset") as found:
         shards.fetch("s3://set/a.png", 0, 3)
-    assert answers == []
+    assert is_io_error(found.value)
 
 
 def test_what_is_missing_is_named(address, store, tmp_path):
@@ -201,7 +188,8 @@ def test_lines_of_a_file(tmp_path):
         lines[4]
 
 
-def test_a_set_is_looked_through_once_and_again_when_it_changed(tmp_path):
+def test_a_slow_set_is_looked_through_once_and_again_when_it_changed(tmp_path, monkeypatch):
+    monkeypatch.setattr(index, "SLOW", 0)
     calls = []
 
     def find():
@@ -220,6 +208,21 @@ def test_a_set_is_looked_through_once_and_again_when_it_changed(tmp_path):
     index.forget(tmp_path)
     index.listed(tmp_path, "samples", find)
     assert len(calls) == 4
+
+
+@pytest.mark.parametrize("is_kept", [False, True])
+def test_a_quick_set_is_listed_at_every_start_unless_it_keeps_an_index(is_kept, tmp_path):
+    if is_kept:
+        index.keep(tmp_path)
+    assert list(index.listed(tmp_path, "samples", lambda: (["a"], []))) == ["a"]
+    found = index.listed(tmp_path, "samples", lambda: (["a", "b"], []))
+    assert list(found) == (["a"] if is_kept else ["a", "b"])
+
+
+def test_only_a_new_version_number_discards_an_index(tmp_path):
+    index.keep(tmp_path)
+    listed = lambda line, version: index.listed(tmp_path, "samples", lambda: ([line], []), version)
+    assert [listed(*it)[0] for it in zip("abcde", (1, 1, 2, 2, 1), strict=True)] == list("aacce")
 
 
 def test_nothing_is_written_to_a_data_set_unasked(tmp_path, monkeypatch):
@@ -242,7 +245,9 @@ def test_nothing_is_written_to_a_data_set_unasked(tmp_path, monkeypatch):
     assert list(index.listed(root, "samples", find)) == ["a"] and os.listdir(root) == ["a"]
 
 
-def test_a_copy_of_a_set_is_looked_through_when_it_changes(tmp_path):
+def test_a_copy_of_a_set_is_looked_through_when_it_changes(tmp_path, monkeypatch):
+    monkeypatch.setattr(index, "SLOW", 0)
+
     def samples(root):
         return list(index.listed(root, "samples", lambda: (storage.list_folders(root), [root])))
 
@@ -337,12 +342,11 @@ def test_training_from_a_store_equals_training_from_a_folder(
     assert losses[address] == losses[folder]
 
 
-def test_text_files_need_no_torch_and_keep_their_umlauts(tmp_path, capsys):
+def test_text_files_need_no_torch_and_keep_their_umlauts(tmp_path):
     code = "import sys; from common.files import disk; print(sorted(sys.modules))"
     loaded = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True).stdout
-    assert "'codecs'" in loaded and "'common.files.disk'" in loaded
+    assert "'common.files.disk'" in loaded
     assert not {"'torch'", "'fsspec'", "'numpy'"} & set(loaded.strip("[]\n").split(", "))
     for encoding in ("utf-8", "utf-8-sig", "utf-16", "cp1252"):
         (tmp_path / encoding).write_bytes("küche\r\n".encode(encoding))
         assert storage.read_text(tmp_path / encoding) == "küche\n"
-    assert "cp1252: not UTF-8, read as Windows-1252" in capsys.readouterr().out

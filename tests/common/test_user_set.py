@@ -14,11 +14,10 @@ import torch
 from PIL import Image
 from repetitions import one_of
 
-from common import data
-from common import settings
+from common import data, scope, settings
 from common.errors import message_for
-from common.run_data import with_all_keys
 from common.items import Item, Mistake
+from common.run_data import with_all_keys
 from common.user_code import source_files
 from common.user_data import UserSet, is_class
 
@@ -30,6 +29,12 @@ def opened(folder: Path, text: str, name: str = "Set") -> UserSet:
     folder.mkdir(exist_ok=True)
     (folder / "mine.py").write_text(HEAD + dedent(text))
     return UserSet(f"{folder / 'mine.py'}:{name}")
+
+
+@pytest.fixture
+def command():
+    with scope.running(scope.Command(print)):
+        yield
 
 
 def with_item(body: str, count: int = 4) -> str:
@@ -117,6 +122,7 @@ def test_an_unreadable_item_is_left_to_the_training_but_a_mistake_is_not(tmp_pat
 
 
 @pytest.mark.expensive
+@pytest.mark.usefixtures("command")
 def test_files_import_their_own_neighbours(tmp_path):
     before = list(sys.path)
     sources = []
@@ -183,7 +189,7 @@ class Set:
     [
         ("list(tqdm(open(__file__).readlines()))", "None", True),
         ("torch.ones(2).share_memory_()", "None", True),
-        ("None", "open(__file__)", True),
+        ("None", "open(__file__)", False),
         ("open(__file__)", "None", False),
         ("(pool := ThreadPoolExecutor(1), pool.submit(int))", "None", False),
     ],
@@ -239,7 +245,6 @@ def test_hdf5_is_opened_anew_in_every_worker(tmp_path, name, monkeypatch):
     source = opened(tmp_path, HANDLES.format(path), name)
     right = {"x": [[i] * 3 for i in range(8)], "letter": list(range(8))}
     assert loaded(source, 0) == loaded(source, 2) == right
-    h5py.File(path, "a").close()  # refused while this process still reads it
     monkeypatch.setattr(data.system, "CAN_FORK", False)  # threads
     assert loaded(source, 2) == right
 

@@ -22,18 +22,15 @@ from systems import NAMES, SYSTEMS, tiny_data
 from test_run_sequences import home, weight_in  # noqa: F401
 from test_workspace import refusal, table, train  # noqa: F401
 
-from common import checkpoint
+from common import checkpoint, lora, provenance
+from common.draw import Sheet, chosen
 from common.files.images import read_image
 from common.log import Logger
 from common.optim import ema_decay
-from common.draw import Sheet, chosen
-from common.scores import run_table
-from common.scores import Measure, Result
 from common.run_data import RunData
+from common.scores import Measure, Result, run_table
 from common.validation import Validation
 from common.workspace import Workspace
-from common import lora
-from common import provenance
 
 ERROR = Measure("error", "error", "px")
 AJ = Measure("aj", "AJ", higher_is_better=True)

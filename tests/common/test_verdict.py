@@ -4,9 +4,9 @@ import math
 
 import pytest
 
-from common.tools import check
-from common.files import tables
 from common import verdict
+from common.files import tables
+from common.tools import check
 from common.verdict import Finding
 
 WRONG = Finding("", 0.1, "depth is 5 times too large", "depth_scale=5000", proven=True)

@@ -18,13 +18,11 @@ from runs import ROOT, run, script
 from torch.torch_version import TorchVersion
 from videos import make_video
 
-from common import weights
+from common import gpu, system, weights
+from common.compiling import can_compile
+from common.files.depth import decode_floats
 from common.files.video import VideoReader
 from common.images import read_image
-from common import gpu
-from common import system
-from common.compiling import can_compile
-from stereo.formats.hdf5 import decode_hdf5
 
 
 @pytest.mark.parametrize("module", [b"numpy.core", b"numpy._core"])
@@ -118,7 +116,7 @@ def test_the_advised_build_fits_the_card():
 def test_hdf5_names_its_package(monkeypatch):
     monkeypatch.setitem(sys.modules, "h5py", None)
     with pytest.raises(ValueError, match="pip install h5py"):
-        decode_hdf5(b"")
+        decode_floats(b"", "disparity")
 
 
 def requirements_in(name):

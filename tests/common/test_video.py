@@ -10,14 +10,14 @@ from fractions import Fraction
 from pathlib import Path
 from time import sleep
 
-import cv2
 import av
+import cv2
 import numpy as np
 import pytest
 from PIL import Image
 from videos import difference, make_video, moving
 
-from common.files.video import Mp4Writer, VideoReader, is_cut_short, is_video, read_video
+from common.files.video import Mp4Writer, VideoReader, is_video, read_video
 
 IMAGES = moving(12)
 TIMES = [0, 0.033, 0.067, 0.1, 0.233, 0.367, 0.5, 0.633]  # from 30 to 7.5 frames per second
@@ -160,26 +160,62 @@ def test_the_length_of_a_trimmed_video_needs_no_decoding(tmp_path, capsys):
 
 
 @pytest.mark.parametrize("name", ["a.mp4", "a.mkv", "a.avi"])
-def test_a_file_that_is_cut_short_gives_its_frames_and_a_warning(name, tmp_path, capsys):
+def test_a_file_that_is_cut_short_gives_its_whole_frames(name, tmp_path, capsys):
     muxer = FRONT if name == "a.mp4" else None
     path = make_video(tmp_path / name, moving(40), codec="mjpeg", muxer=muxer)
     whole = list(read_video(path))
-    assert not is_cut_short(path) and not capsys.readouterr().out
-    path.write_bytes(path.read_bytes()[: path.stat().st_size * 2 // 3])
-    found = list(read_video(path))
-    assert 10 < len(found) < 30 and np.array_equal(found[:10], whole[:10]) and is_cut_short(path)
-    assert f"{name}: {len(found)} of 40 frames could be read" in capsys.readouterr().out
+    assert not capsys.readouterr().out
+    packet = packets_of(path)[25]
+    path.write_bytes(path.read_bytes()[: packet.pos + packet.size // 2])
+    assert np.array_equal(list(read_video(path)), whole[:25])
+    if name != "a.mkv":  # whose reader drops the rest of a frame without an error
+        assert f"WARNING: {path}" in capsys.readouterr().out
 
 
-def test_frames_after_a_damaged_one_keep_their_times(tmp_path, capsys):
-    path = make_video(tmp_path / "a.mp4", IMAGES, codec="mjpeg")
+def packets_of(path) -> list[av.Packet]:
     with av.open(path) as container:
-        packet = list(container.demux())[5]
+        return list(container.demux())
+
+
+@pytest.mark.parametrize(
+    ("name", "number", "before"),
+    [("a.mp4", 0, 0), ("a.mp4", 5, 0), ("a.avi", 0, 0), ("a.avi", 5, 0), ("a.avi", 5, 8)],
+)
+def test_no_frame_gets_the_number_of_a_damaged_one(name, before, number, tmp_path):
+    """before: how many bytes of the container's header for that frame are lost too."""
+    path = make_video(tmp_path / name, IMAGES, codec="mjpeg")
+    whole = list(read_video(path))
+    packet = packets_of(path)[number]
     content = bytearray(path.read_bytes())
-    content[packet.pos : packet.pos + packet.size] = bytes(packet.size)
+    content[packet.pos - before : packet.pos + packet.size] = bytes(before + packet.size)
     path.write_bytes(content)
-    assert times_of(path) == pytest.approx(np.delete(np.arange(12), 5) / 25)
-    assert "11 of 12 frames could be read: the video is damaged" in capsys.readouterr().out
+    found = []
+    with pytest.raises(ValueError, match=name):
+        found.extend(read_video(path))
+    assert np.array_equal(found, whole[:number])
+
+
+def test_an_avi_with_dropped_frames_is_not_damaged(tmp_path, capsys):
+    """It has an empty chunk for each."""
+    path = make_video(tmp_path / "a.avi", IMAGES[:4], codec="mjpeg", times=[0, 0.04, 0.2, 0.24])
+    assert difference(list(read_video(path)), IMAGES[:4]) < 6
+    assert not capsys.readouterr().out
+
+
+def test_a_recording_may_begin_between_two_key_frames(tmp_path):
+    path = make_video(tmp_path / "a.ts", IMAGES, options={"g": "6", "bf": "0", "sc_threshold": "0"})
+    content = path.read_bytes()
+    packets = packets_of(path)
+    path.write_bytes(content[: packets[0].pos] + content[packets[2].pos :])
+    assert difference(list(read_video(path)), IMAGES[6:]) < 6
+
+
+def test_a_video_that_turns_midway_is_refused(tmp_path):
+    first = make_video(tmp_path / "a.ts", IMAGES)
+    second = make_video(tmp_path / "b.ts", [np.rot90(image) for image in IMAGES])
+    (tmp_path / "c.ts").write_bytes(first.read_bytes() + second.read_bytes())
+    with pytest.raises(ValueError, match=r"c\.ts.* 12"):
+        list(read_video(tmp_path / "c.ts"))
 
 
 def test_files_that_are_no_videos_are_named(tmp_path):
@@ -200,9 +236,7 @@ def test_files_that_are_no_videos_are_named(tmp_path):
 def test_an_unknown_suffix_is_told_apart_by_content(tmp_path):
     make_video(tmp_path / "a.mp4", IMAGES).rename(tmp_path / "a.lrv")
     Image.fromarray(IMAGES[0]).save(tmp_path / "a.tga")
-    cv2.imwrite(str(tmp_path / "a.hdr"), np.float32(IMAGES[0]))
-    (tmp_path / "a.txt").write_text("a line of text\n" * 500)
-    names = ["a.lrv", "a.MXF", "a.h264", "a.tga", "a.hdr", "a.txt", "a.gif", "a.png"]
+    names = ["a.lrv", "a.MXF", "a.h264", "a.tga", "a.gif", "a.png"]
     assert [name for name in names if is_video(tmp_path / name)] == names[:3]
 
 

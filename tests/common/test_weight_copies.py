@@ -8,8 +8,7 @@ from runs import ROOT
 from torch import nn
 
 from common.optim import make_ema, update_ema
-from common.weights import read_tensors
-from common.weights import ancestor_of
+from common.weights import ancestor_of, read_tensors
 
 
 def network(tensors: int) -> tuple[nn.Module, nn.Module]:

@@ -17,13 +17,9 @@ from repetitions import LARGEST, one_of
 from systems import NAMES, SYSTEMS, tiny_data
 from test_run_sequences import files_in, home, weight_in  # noqa: F401
 
-from common import config
-from common import data
-from common import dist
-from common import resume
-from common import workspace
-from common.files import disk
+from common import config, data, dist, resume, workspace
 from common import options as shipped
+from common.files import disk
 from lbm import command_line as lbm
 from lbm.weights import file_of, read_network
 
@@ -602,7 +598,7 @@ def in_child(work) -> tuple[int, int]:
 
 def test_a_second_run_is_refused_until_the_first_is_dead(train):
     def hold(writer):
-        with disk.lock(Path("run")):
+        with disk.locking_run(Path("run")):
             # A data worker outlives its trainer for a while: it must not hold the lock
             if worker := os.fork():
                 os.write(writer, str(worker).encode())

@@ -21,19 +21,16 @@ import numpy as np
 import torch
 import torch.utils.tensorboard
 
-from common import data
-from common import dist
-from common import optim
-from common import source
+from common import data, dist, optim, source
 from common import log as logging
+from common import options as parsing
 from common.command_line import refuse_idle
+from common.draw import Sheet
 from common.files.disk import write_whole
 from common.log import Logger, due
-from common import options as parsing
 from common.options import Options, Schema
-from common.draw import Sheet
-from common.scores import Measure, Result
 from common.run_data import RunData
+from common.scores import Measure, Result
 from common.stop import Stop
 from common.validation import Validation
 from common.weights import fit_weights, read_weights

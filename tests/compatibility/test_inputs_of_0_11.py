@@ -10,8 +10,8 @@ import pytest
 import torch
 from runs import run, script
 
-from common.files.cameras import read_camera
 from common import provenance
+from common.files.cameras import read_camera
 from lbm.weights import file_of
 from moge.readers import read_instance, write_instance
 from pi3.inference import colmap

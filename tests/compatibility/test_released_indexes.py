@@ -1,6 +1,5 @@
 """The index that a released version has written is used as it is: a new scan can take hours.
 
-If an edit of a reader fails these tests, see `_SAME_LISTS` in common/files/index.py.
 tests/released/indexes.py wrote what is opened.
 """
 
@@ -44,7 +43,7 @@ def test_an_index_is_used_until_its_set_changes(version, layout, unpacked, tmp_p
     expected = json.loads((root.parent / "listed.json").read_text())[layout]
     cached = tmp_path / "vision_data" / hashlib.sha256(f"{root} ".encode()).hexdigest()[:16]
 
-    before = files_in(root / ".index", tmp_path)
+    before = files_in(root / ".index", tmp_path)  # a listing would write the header again
     assert listing(layout, root) == expected != []
     assert files_in(root / ".index", tmp_path) == before != {}
 

@@ -19,6 +19,7 @@ import cv2
 import numpy as np
 import pytest
 from PIL import Image
+from repetitions import all_but, one_of
 from scipy import special, stats
 
 import lbm.train
@@ -39,7 +40,6 @@ from pi3 import dataset as pi3_dataset
 from pi3.formats import public, sampling
 from pi3.formats.folder import RGBDFolder
 from pi3.training.pi3x_conditions import with_conditions
-from repetitions import all_but, one_of
 from stereo import augment as stereo_augment
 from stereo import dataset as stereo_dataset
 from stereo.readers import Pair

@@ -5,9 +5,7 @@ import numpy as np
 import pytest
 from runs import script
 
-from common.draw import colorize
-from common.draw import captioned, named
-from common.draw import Sheet
+from common.draw import Sheet, captioned, colorize, named
 from pi3 import draw
 from stereo.formats.names import shown_name
 from stereo.readers import list_pairs

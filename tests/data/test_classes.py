@@ -12,11 +12,11 @@ from runs import run, same_end, script
 from systems import SYSTEMS, tiny_data
 
 from common import data
+from common.items import visit
 from common.log import Logger
 from common.rgbd import consistency
 from common.run_data import Opened, RunData
 from common.user_data import UserSet
-from common.items import visit
 from lbm.command_line import parse
 from lbm.dataset import KubricDataset
 from lbm.formats.clips import ClassClips

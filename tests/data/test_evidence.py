@@ -10,13 +10,10 @@ import pytest
 from PIL import Image
 from runs import ROOT, call, script
 
-from common.files import disk
-from common.files import frames
-from common.files import tables
+from common.files import disk, frames, tables
 from common.files.cameras import read_camera
-from common.files.images import read_image, read_visible, write_image
 from common.files.frames import pair_with
-from common.files.images import write_png16
+from common.files.images import read_image, read_visible, write_image, write_png16
 from common.rgbd.frames import camera_of, list_pairs, read_frame
 from lbm.command_line import parse
 from moge.readers import read_instance

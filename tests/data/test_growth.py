@@ -11,9 +11,7 @@ import pi3_downloads
 import pytest
 import runs
 
-from common.files import cameras
-from common.files import images
-from common.files import storage
+from common.files import cameras, images, storage
 from common.images import read_image
 from moge import eval as moge_eval
 from mvdiff.inference import masks

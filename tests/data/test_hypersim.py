@@ -19,10 +19,9 @@ from hypersim_scenes import distance_file, image_file, lens, write_array, write_
 from repetitions import one_of
 from scipy.spatial.transform import Rotation
 
-from common.tools import commands
 from common.files import storage
-from common.rgbd import frames
-from common.rgbd import hypersim
+from common.rgbd import frames, hypersim
+from common.tools import commands
 from moge.readers import read_instance
 from pi3.dataset import Mixture
 from pi3.formats import agreement

@@ -6,8 +6,7 @@ import shutil
 
 import pytest
 from test_known_sources import ALL
-from test_links import LISTING, age, link, pack_and_delete, packed, tool, trained
-from test_links import write_scenes
+from test_links import LISTING, age, link, pack_and_delete, packed, tool, trained, write_scenes
 
 from common.files import index
 from common.files.disk import tell_once

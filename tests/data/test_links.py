@@ -8,17 +8,17 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from repetitions import LARGEST, all_but
 import runs
 from PIL import Image
+from repetitions import LARGEST, all_but
 from stereo_trees import put
 from test_known_sources import ALL, project, write_source  # noqa: F401
 
-from common.tools import commands
 from common.files import storage
-from common.files.disk import tell_once
 from common.files.depth import write_depth
+from common.files.disk import tell_once
 from common.images import write_image
+from common.tools import commands
 from lbm.readers import list_sequences
 from moge.readers import read_index
 from mvdiff.nets.camera import VIEWS

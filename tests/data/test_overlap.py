@@ -11,12 +11,12 @@ from repetitions import one_of
 from runs import script
 from systems import NAMES, SYSTEMS, tiny_data
 
-from common.tools import commands
+from common import overlap
 from common.files import storage
 from common.files.disk import image_id
-from common import overlap
-from common.run_data import Opened
 from common.overlap import SampleFiles
+from common.run_data import Opened
+from common.tools import commands
 
 # The training set within the tiny data; options that validate on it in {copy}; those of eval.py
 SETS = {

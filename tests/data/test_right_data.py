@@ -26,6 +26,7 @@ from moge import eval as moge_eval
 from moge.dataset import MoGeDataset
 from moge.formats import agreement as moge_agreement
 from moge.tools import data as moge_tools
+from moge.training.validation import PUBLISHED
 from mvdiff.dataset import MultiViewDataset
 from mvdiff.formats import agreement as mvdiff_agreement
 from mvdiff.nets.camera import view_names
@@ -328,7 +329,7 @@ def test_moge_names_and_excludes_a_bad_image(tmp_path):
 
 def test_moge_checks_its_own_sets_but_not_published_ones(tmp_path, capsys):
     root = write_moge(tmp_path / "set", walk()[:2])
-    for name in ("mine", *config.read(moge_eval.PUBLISHED)):
+    for name in ("mine", *config.read(PUBLISHED)):
         moge_eval.open_set({"path": root, "name": name, "depth_unit": 1000}, "--no_check")
         assert ("depth_unit may be wrong" in capsys.readouterr().out) == (name == "mine")
 

@@ -46,7 +46,7 @@ def test_each_set_is_opened_once(name, tmp_path, tmp_path_factory, monkeypatch):
 
     monkeypatch.setattr(target, counting)
     monkeypatch.setattr(RunData, "names", as_on_two_ranks)
-    monkeypatch.setattr("pi3.eval.REFERENCE", 1)
+    monkeypatch.setattr("pi3.training.validation.REFERENCE", 1)
     options = {"data.replay": 0.5, "val.first": "true", "max_steps": 1, "workers": 0}
     script(*system.words(data, tmp_path / "run", system.one, system.validate, roots, options))
     assert [counts[str(root)] for root in roots.values()] == [1, 1]
