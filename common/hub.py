@@ -97,6 +97,8 @@ def download(name: str | Path, files: Sequence[str] = FILES, by_path: bool = Tru
             fault = f"there is no such file or folder, and no such model or revision at {page}"
             raise FileNotFoundError(f"{name}: {fault}, or HF_TOKEN gives no access") from None
         except Exception as error:  # no connection, a full disk, or whatever HTTP libraries raise
+            if path := find_cached(str(name), [file]):  # as behind a proxy that refuses
+                return path
             cause = error.__cause__ or error
             if getattr(getattr(cause, "response", None), "status_code", None) == 404:
                 continue  # the model has another of the files

@@ -2,7 +2,7 @@
 
 Forked workers inherit the data set and share its memory, as with a plain DataLoader. But threads
 and open files, such as HDF5 and LMDB handles, must not cross a fork: if the file's code has left
-any open, each worker runs it again and builds a copy of its own.
+any open, its data sets are dropped before a fork, and each process builds them again on first use.
 """
 
 import gc
@@ -20,6 +20,7 @@ from importlib.util import find_spec, module_from_spec, spec_from_file_location
 from pathlib import Path
 from types import ModuleType
 from typing import Any
+from weakref import WeakSet
 
 import numpy as np
 import torch
@@ -32,6 +33,7 @@ from .files.disk import tell_once
 
 _OURS = ("common", "synth", "lbm", "stereo", "moge", "pi3", "mvdiff")
 _opened: "dict[Path, UserFile]" = {}  # by the command that is running
+_files: "WeakSet[UserFile]" = WeakSet()
 _neighbours: dict[str, Path] = {}  # the modules that users' files have imported from their folders
 _lock = threading.RLock()  # one thread at a time runs users' code, as it seeds global generators
 
@@ -48,7 +50,9 @@ class UserFile:
         self.last: tuple[object, Any] = None, None  # a sequence whose frames are being read
         self._module: ModuleType | None = None
         self._built: dict[str, Any] = {}
-        self._process = os.getpid()
+        self.was_dropped = False
+        self._depth = 0  # of `running`
+        _files.add(self)
 
     def __getstate__(self) -> dict[str, Any]:  # a spawned worker builds its own
         return vars(self) | {"_module": None, "_built": {}, "handles": set(), "last": (None, None)}
@@ -56,14 +60,16 @@ class UserFile:
     def built(self, name: str, build: Callable[[], Any]) -> Any:
         """Returns this process's data set `name`, calling `build()` if there is none yet."""
         with _lock:
-            if self._process != os.getpid() and self.handles:
-                self._unload()
-                vars(self).update(self.__getstate__())
-                gc.collect()  # a module and its classes refer to each other
-            self._process = os.getpid()
             if name not in self._built:
                 self._built[name] = build()
             return self._built[name]
+
+    def drop(self) -> None:
+        """Closes the files and threads of its data sets, unless their own code is running."""
+        if self.handles and not self._depth:
+            self._unload()
+            vars(self).update(self.__getstate__(), was_dropped=True)
+            gc.collect()  # a module and its classes refer to each other
 
     def module(self) -> ModuleType:
         """Returns the file's module, executing it on first use. Call it inside `running`."""
@@ -82,12 +88,14 @@ class UserFile:
             is_worker = get_worker_info() is not None  # which forks no further
             known, handles = set(sys.modules), set() if is_worker else _handles()
             sys.path[:0] = folders
+            self._depth += 1
             try:
                 yield
             except (Exception, SystemExit) as error:  # SystemExit: from module-level argparse
                 reason = self._describe(error) + _name_clash(error, self.path)
                 raise ValueError(f"{where}: {reason}") from error
             finally:
+                self._depth -= 1
                 for folder in set(folders).intersection(sys.path):
                     sys.path.remove(folder)
                 self._note_neighbours(sys.modules.keys() - known)
@@ -184,7 +192,7 @@ def _folders() -> list[Path]:
 
 def forks_are_costly() -> bool:
     """Whether each worker would have to build a data set again."""
-    return any(file.handles for file in _opened.values())
+    return any(file.handles or file.was_dropped for file in _opened.values())
 
 
 def _handles() -> set[object]:
@@ -193,13 +201,19 @@ def _handles() -> set[object]:
     return {*system.open_files(), *threads}
 
 
+def _drop_all() -> None:
+    with _lock:
+        for file in list(_files):
+            file.drop()
+
+
 def _renew_lock() -> None:
     global _lock
     _lock = threading.RLock()  # the old one may be held by a thread that the child does not have
 
 
 if system.CAN_FORK:
-    os.register_at_fork(after_in_child=_renew_lock)
+    os.register_at_fork(before=_drop_all, after_in_child=_renew_lock)
 
 
 # ------------------------------------------------------------------------------ seeds

@@ -87,10 +87,9 @@ def _is_merged(found: Probes, factors: dict[str, Tensor], stored: Probes) -> boo
 
 # ------------------------------------------------------------------------------ the model card
 # It lists the scores, all weights that the model derives from, and settings for the official code.
-# The licence of
-# third-party weights is read from the README.md beside them, which `hf download` fetches. The
-# licence texts are written to the folder's LICENSE file. An edited card is never replaced. No file
-# of the folder contains a local path, and .written/ need not be uploaded.
+# The licence of third-party weights is read from the README.md beside them, which `hf download`
+# fetches. The licence texts are written to the folder's LICENSE file. An edited card is never
+# replaced. No file of the folder contains a local path, and .written/ need not be uploaded.
 
 # A note with this prefix replaces the card's loading instructions and notes for the official code
 CANNOT_LOAD = "WARNING: the official code cannot load these weights"
