@@ -19,7 +19,7 @@ from ..readers import codec_of
 _SIDES = (TRAIN, VAL)
 _PARTS = {"": TRAIN, "train/": TRAIN, "val/": VAL}
 _REMEDY = "choose another folder, or replace it with --overwrite. To keep both sources, move them"
-_REMEDY += " into subfolders of one folder and convert that"
+_REMEDY += " into subfolders of one folder and convert that into a new folder"
 
 
 def open_sources(pairs: Sequence[Pair], root: Path | None, outputs: Outputs, val: int) -> Sources:
