@@ -22,6 +22,7 @@ from .user_objects import UserObjects
 
 _PROBES = 8  # number of objects to look up by name before searching the whole folder
 _COMPARED = 1000  # number of objects whose files are compared with the cache before a run starts
+_COMPARED_SLOWLY = 32  # the same for a class or a remote set
 
 
 def first_images(source: object, names: Iterable[str]) -> Iterator[Image | None]:
@@ -64,7 +65,7 @@ def check_cache(cache: Cache, root: str | None, names: Sequence[str], cfg: Optio
     def compare() -> None:
         if source is None:
             return
-        count = _COMPARED if cache.originals else _PROBES
+        count = _COMPARED if cache.originals else _COMPARED_SLOWLY
         outdated = []
         for name in islice(names, 0, None, math.ceil(len(names) / count)):
             for color in possible_colors(cfg.data.background):

@@ -1,23 +1,23 @@
 """Model options and model loading, shared by eval.py and infer.py."""
 
 import argparse
-from collections.abc import Callable
 
 import numpy as np
 import torch
 
 from common import config, dist
 from common.bars import phase
-from common.gpu import DEVICES
 from common.settings import fill_in
+from common.tools.inference import add_device_options
 from common.weights import NAMES
 
 from ..weights import Networks, load_model, round_weights
 from . import settings
 
 
-def add_network_options(add: Callable, names: str = NAMES) -> None:
+def add_network_options(parser: argparse.ArgumentParser, names: str = NAMES) -> None:
     """Adds the model options of eval.py and infer.py."""
+    add = parser.add_argument
     count = config.number(int, 1)
     words = f"{names}. A folder with unet/ vae/ image_encoder/ scheduler/ works too"
     add("--checkpoint", default="base", help=words)
@@ -29,9 +29,7 @@ def add_network_options(add: Callable, names: str = NAMES) -> None:
     add("--eta", type=float, default=1.0, help=words)
     add("--seed", type=int, default=42, help="random seed; default: 42")
     add("--batch", type=count, default=4, help="objects per batch")
-    add("--device", help=DEVICES)
-    words = "mixed precision; default: on, if there is a GPU"
-    add("--amp", choices=["off", "on", "bf16", "fp16"], help=words)
+    add_device_options(parser, None, "on, if there is a GPU")
 
 
 def open_networks(

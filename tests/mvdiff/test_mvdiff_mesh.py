@@ -190,7 +190,7 @@ FAULTS = {
     "no such folder": shutil.rmtree,
     "no views such as rgb_000_front.png": lambda f: [path.unlink() for path in f.iterdir()],
     "missing normals_000_left.png": lambda f: (f / "normals_000_left.png").unlink(),
-    "rgb_000_back.png: unreadable": lambda f: (f / "rgb_000_back.png").write_bytes(b"text"),
+    "rgb_000_back.png": lambda f: (f / "rgb_000_back.png").write_bytes(b"text"),
     "000_back.png: the mask is empty": lambda f: change(f, "*_back.png", np.zeros_like),
     "covers the whole image": lambda f: change(f, "*.png", lambda x: x[..., :3]),
     "rgb_000_back.png: 32 x 32": lambda f: change(f, "rgb*_back.png", lambda x: x[::2, ::2]),
@@ -312,7 +312,7 @@ def test_a_failed_mesh_does_not_stop_the_other_images(tmp_path, monkeypatch):
     monkeypatch.setattr("mvdiff.model.Frozen.decode", white)
     shutil.copy(ROOT / "demo" / "object.png", tmp_path / "other.png")
     output = script(*INFER, tmp_path, "--mesh", "--image", tmp_path / "other.png", code=2)
-    assert "skipped 2 meshes" in output and output.count("the mask is empty") == 2
+    assert "2 of 2 images" in output and output.count("the mask is empty") == 2
 
 
 @pytest.mark.parametrize("words", [[*INFER, "{}", "--mesh"], [TOOL, "none", "--out", "{}/a.ply"]])

@@ -154,8 +154,8 @@ def repository(tmp_path, monkeypatch) -> Path:
     write_part(served, "vae", 1.1, "ema.safetensors")
     cache.mkdir()
 
-    def download(repo, file, revision, local_files_only):
-        if not local_files_only and (served / file).exists():
+    def download(repo, file, revision):
+        if (served / file).exists():
             shutil.copy(served / file, cache / file)
         if not (cache / file).exists():
             cause = OSError()
@@ -163,6 +163,10 @@ def repository(tmp_path, monkeypatch) -> Path:
             raise huggingface_hub.errors.LocalEntryNotFoundError(file) from cause
         return str(cache / file)
 
+    def cached(repo, file, revision):
+        return str(cache / file) if (cache / file).exists() else None
+
+    monkeypatch.setattr(huggingface_hub, "try_to_load_from_cache", cached)
     monkeypatch.setattr(huggingface_hub, "hf_hub_download", download)
     return served
 

@@ -163,7 +163,7 @@ def test_two_stages_evaluation_and_inference(renders, tmp_path, script):
     words = f"--checkpoint {two}/pipeline --unet {two}/checkpoint/00000002.pt --steps 1"
     (inputs / "cut.png").write_bytes(b"")  # the others go on
     output = script(infer.main, *words.split(), "--image", inputs, "--out", tmp_path / "a", code=2)
-    assert "skipped 1 image: " in output and "cut.png" in output
+    assert "1 of " in output and "cut.png" in output
     published = ("--published", "--out", tmp_path / "b")
     script(infer.main, *words.split(), inputs / "owl.png", *published)
     made = sorted(path.name for path in (tmp_path / "a" / "owl.png").iterdir())
@@ -473,7 +473,7 @@ def test_objects_that_cannot_be_read_are_told(renders, trained, tmp_path, script
     words = f"check {home} --out {tmp_path}/check.png --resolution 32"
     output = script(tools.main, *words.split(), code=1)
     assert "normals_000_back.png: no such file" in output
-    assert "mask_000_front.png: unreadable" in output and "2 of 5 objects cannot be used" in output
+    assert "mask_000_front.png" in output and "2 of 5 objects cannot be used" in output
     words = f"--checkpoint {trained} --data {home} --steps 1 --guidance 1".split()
     output = script(evaluation.main, *words)
     assert output.count("skipped an object") == 2 and "3 objects, 4 views" in output

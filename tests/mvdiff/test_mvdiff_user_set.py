@@ -154,7 +154,8 @@ def test_a_cache_notices_another_normal_in_the_last_view(mine):
 
 @pytest.mark.expensive
 def test_a_cache_of_a_class_is_refused_once_its_items_differ(mine, tmp_path):
-    words = lambda name: small(f"{mine}:{name}", "none", data__cache=tmp_path / "cache")[1:]
+    options = {"data__cache": tmp_path / "cache", "model__num_views": 6}
+    words = lambda name: small(f"{mine}:{name}", "none", **options)[1:]
     script("mvdiff/tools/data.py", "cache", tmp_path / "cache", *words("Objects"))
     configs = {name: parse(list(map(str, words(name)))) for name in ("Bools", "Dented")}
     frozen = load_frozen(weights_folders(configs["Bools"]))
