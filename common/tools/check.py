@@ -20,7 +20,7 @@ import cv2
 
 from .. import config, verdict
 from ..bars import progress_bar
-from ..errors import caught, plural
+from ..errors import caught, is_io_error, plural
 from ..files.outputs import Item, Outputs, check_file, unstaged
 from ..files.tables import names_as_text
 from ..system import CAN_FORK
@@ -159,7 +159,8 @@ def report(
         if finding.fault:
             lines[item] = f"{finding.name}: {finding.describe(order=finding.name in proven)}"
     if scope.exclude:
-        write_names(scope.exclude, [name_of(item) for item in sorted(lines)], as_json)
+        bad = [item for item in sorted(lines) if not is_io_error(lines[item])]  # as it may pass
+        write_names(scope.exclude, list(map(name_of, bad)), as_json)
     return [lines[item] for item in sorted(lines)]
 
 

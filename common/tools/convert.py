@@ -220,6 +220,8 @@ class Sources:
             if not (before and before.images and images and source.has_lost_images):
                 continue
             keys = [key for key in source.images if _image_id(before, key)]
+            if not keys and before.root == source.entry.root:  # other frames, as by --stride
+                continue
             same = sum(source.image_id(key) in (None, _image_id(before, key)) for key in keys)
             shared = len(images.intersection(before.images))
             is_other = 2 * shared < min(len(images), len(set(before.images)))
@@ -239,7 +241,7 @@ class Sources:
                 continue
             shared = Counter(name for it in set(source.entry.images) for name in owners.get(it, ()))
             for name, count in shared.items():
-                if 2 * count > len(set(self.absent[name].images)):
+                if 2 * count > min(len(set(it.images)) for it in (self.absent[name], source.entry)):
                     fault = f"{source.path} has the images of {name} in {self.outputs.folder}"
                     raise InTheWay(f"{fault}: restore that name, or convert into a new folder")
 
