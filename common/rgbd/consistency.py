@@ -89,7 +89,7 @@ def small(
     """Builds a `View` of a frame, downscaled so that its longer side is at most `side` pixels."""
     height, width = depth.shape
     scale = min(1, side / max(height, width))
-    size = round(scale * width), round(scale * height)
+    size = max(1, round(scale * width)), max(1, round(scale * height))
     K = np.diag([size[0] / width, size[1] / height, 1]) @ (K + HALF) - HALF
     image = cv2.resize(image, size, interpolation=cv2.INTER_AREA)
     in_patches = _is_in_patches(depth)
@@ -98,7 +98,8 @@ def small(
     measured = np.count_nonzero(depth)
     depth = np.where(depth > 0, depth, cv2.dilate(depth, np.ones((5, 5))))  # densify sparse depth
     is_scattered = measured < 0.5 * np.count_nonzero(depth) and not in_patches
-    tiny = cv2.resize(image, (EDGES, round(EDGES * height / width)), interpolation=cv2.INTER_AREA)
+    rows = max(1, round(EDGES * height / width))
+    tiny = cv2.resize(image, (EDGES, rows), interpolation=cv2.INTER_AREA)
     tiny = cv2.GaussianBlur(tiny.astype(np.float32), (0, 0), 0.8)
     change = np.hypot(cv2.Sobel(tiny, cv2.CV_32F, 1, 0), cv2.Sobel(tiny, cv2.CV_32F, 0, 1))
     ranks = cv2.equalizeHist(cv2.convertScaleAbs(change.max(2))) / np.float32(255)

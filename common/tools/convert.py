@@ -198,7 +198,8 @@ class Sources:
         if twice := [name for name, count in counts.items() if count > 1]:
             raise ValueError(f"{root}: two sources are named {twice[0]}: rename one")
         by_name = dict(self.entries)
-        by_name |= {it.given: it for it in self.entries.values() if it.root == root and it.given}
+        here = [it for it in self.entries.values() if it.root == root and it.given]
+        by_name |= {it.given: it for it in sorted(here, key=lambda it: it.name == it.given)}
         for source in progress_bar(self.all, "comparing sources", unit="source", delay=1):
             storage.refuse_unstorable(source.path, [source.given, *source.images])
             earlier = by_name.get(source.given)
