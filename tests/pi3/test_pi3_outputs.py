@@ -16,6 +16,7 @@ from common.verdict import Finding
 from pi3 import infer, train
 from pi3.dataset import open_data
 from pi3.inference import inputs
+from pi3.readers import RGBDFolder
 from pi3.tools import data as tools
 
 SMALL = "--checkpoint", "small", "--no-refine"
@@ -101,6 +102,16 @@ def test_a_damaged_frame_does_not_move_the_last_quarter(tmp_path):
     assert read_image(out / "a/color/000000.jpg").shape == (6, 8, 3)
     assert [it.name for it in out.glob(".set_aside/*/a/color/*")].count("000002.jpg") == 1
     assert "a/color/000002.jpg" not in files_in(out)
+
+
+def test_a_strip_keeps_two_rows_when_it_is_shrunk(tmp_path):
+    source = write_small(tmp_path / "a", range(2), depth=np.full((4, 2000), 1500, np.uint16))
+    photos(source / "color", ["0.png", "1.png"], (4, 2000))
+    np.savetxt(source / "intrinsics.txt", [[2000, 0, 999.5], [0, 2000, 1.5], [0, 0, 1]])
+    assert convert(source, tmp_path / "out", "--side", 100) == 0
+    frame = RGBDFolder(tmp_path / "out").read(0, 1)
+    assert np.array_equal(frame.depth, np.full((2, 100), 1500))
+    assert np.allclose(frame.intrinsics, [[100, 0, 49.5], [0, 1000, 0.5], [0, 0, 1]])
 
 
 def test_a_list_to_exclude_must_match_unless_sets_share_it(tmp_path):

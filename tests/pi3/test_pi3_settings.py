@@ -193,7 +193,7 @@ def test_an_interrupted_first_conversion_keeps_its_frames(home, tmp_path, monkey
     monkeypatch.setattr(tools, "write_frame", interrupted)
     with pytest.raises(KeyboardInterrupt):
         tools.convert(source, tmp_path / "out", 160, 1, None, {})
-    with pytest.raises(ValueError, match="convert"):
+    with pytest.raises(FileNotFoundError):  # a part of a sequence is not trained on
         RGBDFolder(tmp_path / "out")
 
     rest = []

@@ -571,7 +571,7 @@ def test_inference_options(sequences, tmp_path, monkeypatch, capsys):
     infer(folder, "--interval", "3")
     assert "cropped 1 image to the aspect ratio of the first image" in capsys.readouterr().out
     with pytest.raises(ValueError, match="cannot open this video"):
-        infer(out / "points.ply")
+        infer((out / "points.ply").rename(tmp_path / "points.ply"))
     (folder / "004.jpg").write_bytes(b"cut")
     with pytest.raises(ValueError, match=r"^skipped 1 image: .*004\.jpg: not a readable"):
         infer(folder / "000.jpg", folder / "004.jpg", folder / "003.jpg")
