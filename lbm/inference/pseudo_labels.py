@@ -9,7 +9,7 @@ from pathlib import Path
 
 import numpy as np
 
-from common.images import write_image
+from common.files.images import write_image
 
 MAX_UNCERTAINTY = 0.5  # the network's probability that a point is hidden or more than 8 px off
 

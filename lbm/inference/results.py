@@ -12,9 +12,9 @@ from torch import Tensor
 from common.draw import sheet
 from common.errors import in_one_line, plural
 from common.files.disk import blame, exists
+from common.files.images import write_image
 from common.files.outputs import InTheWay, Item, Outputs, content_of, unstaged
 from common.files.video import Mp4Writer
-from common.images import write_image
 from common.threads import ahead, in_threads
 from common.tools.inference import progress
 

@@ -7,7 +7,7 @@ import cv2
 import numpy as np
 
 from common.bars import progress_bar
-from common.images import read_image
+from common.files.images import read_image
 
 
 class Frames:
