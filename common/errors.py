@@ -269,7 +269,7 @@ _FULL = [os.strerror(code) for code in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 
 
 class DiskFull(OSError):
-    """A disk is full, or takes no more for another reason. The message tells the user what to do."""
+    """A disk is full, or takes no more for another reason. The message has the remedy."""
 
 
 def is_full(error: Exception) -> bool:

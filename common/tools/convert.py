@@ -5,10 +5,11 @@ converted again if its files or the options differ. If it has lost images, its o
 aside. To protect the stored samples and the split, two things are refused: other images under a
 stored name, and a stored source's images under a new name.
 
-    sources = Sources(outputs, root, [Source(...), ...], stored)
-    sources.split(val, rule)
-    with sources.converting():
-        sources.convert(items, write, unit)
+    with locked(out):
+        sources = Sources(outputs, root, [Source(...), ...], stored)
+        sources.split(val, rule)
+        with sources.converting():
+            sources.convert(items, write, unit)
 
 OUT/.written/sources.jsonl gets a new line, an `Entry`, whenever a source changes.
 """
@@ -88,7 +89,8 @@ class Source:
         """Whether its stored samples may be the only copy of some images."""
         if self.earlier is None:
             return False
-        return not self.earlier.images or not set(self.entry.images).issuperset(self.earlier.images)
+        before, now = self.earlier.images, self.entry.images
+        return not before or (before != now and bool(Counter(before) - Counter(now)))
 
     def image_id(self, key: str) -> int | None:
         """Returns a content ID of the image `key`, equal for all its copies; None if missing."""
@@ -186,6 +188,9 @@ class Sources:
             *(it.root for source in sources for it in (source.entry, source.earlier) if it),
         }
         self.missing = [entry for entry in self.absent.values() if entry.root in roots]
+        for path in (Path(root, it.given or it.name) for it in self.missing if it.name in stored):
+            if storage.is_denied(path):
+                raise PermissionError(f"{path}: permission denied: ask its owner for read access")
         self._refuse_other_images()
         self._refuse_renamed()
         # --overwrite converts everything again, unless it resumes an interrupted conversion
