@@ -87,6 +87,16 @@ def test_a_changed_file_of_videos_is_refused_or_set_aside(tmp_path):
     assert list(load_pickle(out / FILE)) == ["mine"]  # `a` is trained on
 
 
+def test_an_unreadable_file_of_videos_is_set_aside_on_request(tmp_path):
+    write_videos(tmp_path / "in", "a", "b")
+    out = tmp_path / "out"
+    tool.convert(tmp_path / "in", out, 6, val=1)
+    (out / FILE).write_bytes(b"cut")
+    tool.convert(tmp_path / "in", out, 6, val=1, overwrite=True)
+    assert [it.read_bytes() for it in out.glob(f".set_aside/*/{FILE}")] == [b"cut"]
+    assert list(load_pickle(out / FILE)) == ["b"]
+
+
 def test_an_unrecorded_file_of_an_earlier_version_stays_whole(tmp_path):
     write_videos(tmp_path / "monday", "a")
     write_videos(tmp_path / "tuesday", "b")
