@@ -74,41 +74,30 @@ def test_a_run_starts_on_a_mount_without_fsync_or_locks(call, number, tmp_path, 
     for _ in range(2):
         with disk.locking_run(tmp_path):
             assert (tmp_path / "lock").read_text().endswith(f"pid {os.getpid()}")
-        (tmp_path / ".lock").touch()  # as a killed run leaves it
+        (tmp_path / ".lock").write_text("1\nanother-node\n")  # as a killed run leaves it
 
 
-def forbid_appending(monkeypatch, mount: Path) -> list[Path]:
-    """As rclone's default mount: a file with content cannot be opened to append to it. Returns the
-    files that are opened for writing.
-    """
+def forbid_appending(monkeypatch, mount: Path) -> None:
+    """As rclone's default mount: a file with content cannot be opened to append to it."""
     real = io.open
-    written = []
 
     def opening(path, mode="r", *arguments, **options):
-        if str(path).startswith(f"{mount}/") and mode[0] != "r":
-            if mode[0] == "a" and os.path.exists(path) and os.path.getsize(path):
-                raise OSError(errno.EPERM, os.strerror(errno.EPERM), str(path))
-            written.append(Path(path))
+        is_appending = str(path).startswith(f"{mount}/") and mode[0] == "a"
+        if is_appending and os.path.exists(path) and os.path.getsize(path):
+            raise OSError(errno.EPERM, os.strerror(errno.EPERM), str(path))
         return real(path, mode, *arguments, **options)
 
     for owner in (builtins, io, Path):
         monkeypatch.setattr(owner, "open", opening)
-    return written
-
-
-def is_sample(path: Path) -> bool:
-    return bool({".jpg", ".png", ".npy", ".npz", ".exr"}.intersection(path.suffixes))
 
 
 @pytest.mark.parametrize("system", one_of(ALL, "moge"))
-def test_convert_refuses_a_mount_that_cannot_append_at_once(project, monkeypatch):  # noqa: F811
+def test_convert_refuses_a_mount_that_cannot_append(project, monkeypatch):  # noqa: F811
     project.add("a", "b")
-    written = forbid_appending(monkeypatch, project.out)
+    forbid_appending(monkeypatch, project.out)
     words = ["convert", project.source, project.out, *OPTIONS.get(project.system, [])]
     line = runs.script(f"{project.system}/tools/data.py", *words, code=2).splitlines()[-1]
     assert str(project.out) in line and "--vfs-cache-mode" in line
-    assert not any(map(is_sample, [*written, *project.out.rglob("*")]))
-    assert not list(project.out.rglob("*.probe"))
 
 
 @pytest.mark.parametrize("system", ["moge"])
@@ -117,7 +106,6 @@ def test_a_set_is_converted_elsewhere_and_packed_there(project, tmp_path, monkey
     packed = tmp_path / "mount/packed"
     forbid_appending(monkeypatch, packed.parent)
     project.convert()
-    assert not list(project.out.rglob("*.probe"))
     assert runs.call(import_module("moge.tools.data").main, "pack", project.out, packed) == 0
     image = (project.out / "a/0000/image.jpg").read_bytes()
     assert any(image in content for content in files_in(packed).values())

@@ -114,7 +114,7 @@ def test_items_may_hold_objects_of_the_files_own_classes(opens, tmp_path):
 @pytest.mark.parametrize("opens", ["", OPENS], ids=["inherited", "built again"])
 def test_workers_leave_the_temporary_files_of_the_main_process(opens, tmp_path):
     unpacking = f"self.folder = __import__('tempfile').TemporaryDirectory(dir={str(tmp_path)!r})"
-    source = opened(tmp_path, f"rand(){opens}", FILE.replace("self.table = []", unpacking))
-    (folder,) = tmp_path.glob("tmp*")
-    assert len(draws_of_workers(source, 2)) == 2
-    assert folder.is_dir()
+    is_there = f"__import__('os').path.isdir(self.folder.name){opens}"
+    source = opened(tmp_path, is_there, FILE.replace("self.table = []", unpacking))
+    assert draws_of_workers(source, 2) == [1, 1]
+    assert source.item(0).value("x") == 1

@@ -111,10 +111,9 @@ def test_one_focal_length_serves_both_axes(write):
 
 
 @both_readers
-def test_unknown_names_in_a_plausible_order_give_a_warning(read, write, capsys):
-    assert read(write(named("alpha beta mid_u mid_v"))) == PINHOLE
-    output = capsys.readouterr().out
-    assert "WARNING" in output and "alpha" in output
+def test_unknown_names_are_refused_in_a_plausible_order_too(read, write):
+    with pytest.raises(ValueError, match="alpha"):
+        read(write(named("alpha beta mid_u mid_v")))
 
 
 @both_readers

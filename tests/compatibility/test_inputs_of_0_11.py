@@ -8,7 +8,7 @@ import invariances
 import numpy as np
 import pytest
 import torch
-from runs import run, script
+from runs import script
 
 from common import provenance
 from common.files.cameras import read_camera
@@ -85,9 +85,10 @@ def test_a_lens_of_no_particular_camera_is_that_of_all(content, tmp_path):
             read(tmp_path / "camera.json")
 
 
-def test_the_sizes_of_zed_cameras_need_no_stereo():
-    text = "from common.files.calibration import ZED; print(ZED['FHD1200'], ZED['SVGA'])"
-    assert "(1920, 1200) (960, 600)" in run("-c", text)
+@pytest.mark.parametrize("mode, size", [("FHD1200", (1920, 1200)), ("SVGA", (960, 600))])
+def test_the_modes_of_zed_cameras_have_their_sizes(mode, size, tmp_path):
+    (tmp_path / "SN1.conf").write_text(f"[LEFT_CAM_{mode}]\nfx=700\nfy=700\ncx=480\ncy=300\n")
+    assert read_camera(tmp_path / "SN1.conf").size == size
 
 
 @pytest.mark.parametrize("value", [True, None, 3, "no intrinsics yet"])

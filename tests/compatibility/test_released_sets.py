@@ -9,7 +9,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from runs import ROOT
+from runs import ROOT, script
 from videos import difference
 
 from common.files import packed, storage
@@ -110,9 +110,12 @@ def test_prepared_objects_equal_their_renderings(version, tmp_path):
 
 
 @pytest.mark.parametrize("system, read", [("stereo", pairs_of), ("moge", instances_of)])
-def test_the_labels_of_infer_are_a_data_set(system, read, tmp_path):
-    home = unpack(stored_by(system, "results.tar.xz")[-1], system, "results", tmp_path)
-    assert [sample[0].shape for sample in read(home / "labels")] == [(32, 64, 3)] * 3
+def test_the_labels_of_infer_give_a_data_set(system, read, tmp_path):
+    root = unpack(stored_by(system, "results.tar.xz")[-1], system, "results", tmp_path) / "labels"
+    if system == "moge":  # whose labels are frames
+        script("moge/tools/data.py", "convert", root, tmp_path / "set")
+        root = tmp_path / "set"
+    assert [sample[0].shape for sample in read(root)] == [(32, 64, 3)] * 3
 
 
 def test_a_pack_holds_the_set_that_was_packed(tmp_path):

@@ -11,7 +11,8 @@ from repetitions import long_only
 from runs import run, same_end, script
 from systems import SYSTEMS, tiny_data
 
-from common import data
+from common import data, scope
+from common.errors import Failure
 from common.items import visit
 from common.log import Logger
 from common.rgbd import consistency
@@ -134,21 +135,14 @@ def open_objects(path):
 @pytest.mark.parametrize(
     ("open_set", "item", "named"),
     [
-        (ClassInstances, "frame(mask=LEFT)", ["'mask'", "'valid_mask'"]),
-        (ClassInstances, "frame(sky_mask=LEFT)", ["'sky_mask'", "'sky'"]),
         (ClassInstances, "frame(valid_mask=[1, 0, 1])", ["'valid_mask' is ignored"]),
         (ClassInstances, "frame(mask=LEFT, valid_mask=LEFT)", []),
         (ClassInstances, "frame(car_mask=LEFT)", []),
-        (UserClass, "[frame(valid=LEFT)] * 2", ["'valid'", "'valid_mask'"]),
-        (UserClass, "[frame(metric=False)] * 2", ["'metric'", "'is_metric'"]),
         (UserClass, "[frame(depth=2000.0 + LEFT)] * 2", ["depth_scale", "convert it"]),
         (UserClass, "[frame(sky=LEFT, mask=LEFT)] * 2", []),
-        (readers.list_pairs, "pair(valid=np.ones((160, 240)))", ["'valid'", "'valid_mask'"]),
-        (ClassClips, "clip(valids=np.ones((5, 2)))", ["'valids'", "'valid_mask'"]),
-        (open_objects, "dict(color=np.full((6, 8, 8, 4), 9), valid_mask=1)", ["'mask'"]),
     ],
 )
-def test_a_misnamed_key_gets_one_warning(write, capsys, open_set, item, named):
+def test_a_value_that_cannot_be_meant_gets_one_warning(write, capsys, open_set, item, named):
     open_set(write(f"Set = [{item}] * 4") + "Set")
     output = capsys.readouterr().out
     assert output.count("WARNING") == bool(named) and all(name in output for name in named)
@@ -312,13 +306,12 @@ WithFile = lambda: Set(open(__file__))
 
 
 @pytest.mark.expensive
-def test_an_unseeded_split_is_shared_by_workers_or_reported(write, tmp_path):
+def test_an_unseeded_split_is_shared_by_workers_or_refused(write, tmp_path):
     file = write(UNSEEDED)
     read = reader_of(tmp_path, file + "Set")
     assert loaded(read, range(4), workers=2) == loaded(read, range(4), workers=0)
-    loaded(reader_of(tmp_path, file + "WithFile"), range(4), workers=1)
-    (line,) = [it for it in (tmp_path / "log.txt").read_text().splitlines() if "WARNING" in it]
-    assert "WithFile[0] differs between the main process and a data worker" in line
+    with pytest.raises(Failure, match=r"WithFile\[0\]"):
+        loaded(reader_of(tmp_path, file + "WithFile"), range(4), workers=1)
 
 
 @pytest.mark.slow
@@ -371,8 +364,9 @@ def test_each_frame_is_used_before_any_repeats(write, frames, views):
 @pytest.mark.parametrize("held", ["None", "open(__file__)"])
 def test_validation_does_not_build_a_class_again(write, tmp_path, held):
     text = f"def Set():\n    note('built')\n    return Items(lambda i, held={held}: [frame()] * 2)"
-    dataset = Mixture(write(text) + "Set")
-    for _ in range(2):
-        (batch,) = held_out_loader(dataset, dataset.read, [[(0, 2, 28, 28)]], workers=1)
-        assert batch["depth"].max() == 3
+    with scope.running(scope.Command(print)):
+        dataset = Mixture(write(text) + "Set")
+        for _ in range(2):
+            (batch,) = held_out_loader(dataset, dataset.read, [[(0, 2, 28, 28)]], workers=1)
+            assert batch["depth"].max() == 3
     assert notes(tmp_path) == ["built"]

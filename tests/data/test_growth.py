@@ -11,6 +11,7 @@ import pi3_downloads
 import pytest
 import runs
 
+from common.files import calibration as parser
 from common.files import cameras, images, storage
 from common.images import read_image
 from moge import eval as moge_eval
@@ -33,15 +34,15 @@ def write_entries(path, count: int) -> None:
 
 def test_a_calibration_with_an_entry_for_each_pair_is_parsed_once(tmp_path, monkeypatch):
     write_entries(tmp_path / "calib.json", 100)
-    objects = spy(monkeypatch, calibration, "without_words")
+    parses = spy(monkeypatch, parser, "_cameras_of")
     for n in range(100):
         assert calibration.read_camera(tmp_path / "calib.json", f"pair{n}")["fx"] == 100 + n
-    assert objects.call_count <= 2 * 101  # once more when the file is no longer new
+    assert parses.call_count <= 2  # once more when the file is no longer new
 
 
 def test_a_calibration_for_other_pairs_is_searched_once(tmp_path, monkeypatch):
     write_entries(tmp_path / "calib.json", 5)
-    choices = spy(monkeypatch, calibration, "choose")
+    choices = spy(monkeypatch, calibration, "_left_cameras")
     for n in range(20):
         with pytest.raises(ValueError, match=r"calib\.json: 5 cameras match"):
             calibration.read_camera(tmp_path / "calib.json", f"other{n}")
@@ -58,7 +59,7 @@ def test_the_size_of_a_calibration_may_be_a_list(tmp_path):
 @pytest.mark.parametrize("is_old", [False, True])
 def test_a_camera_file_is_parsed_again_only_when_it_changes(is_old, tmp_path, monkeypatch):
     path = tmp_path / "camera.json"
-    parses = spy(monkeypatch, cameras, "sections_in")
+    parses = spy(monkeypatch, parser, "_cameras_of")
     for focal in (100, 200):
         path.write_text(json.dumps({"fx": focal, "cx": 30, "cy": 20}))
         if is_old:

@@ -21,6 +21,12 @@ SHARED = {
 }
 
 
+@pytest.fixture(autouse=True)
+def every_listing_is_slow(monkeypatch):
+    """So that it is stored, as that of a large set is."""
+    monkeypatch.setattr(index, "SLOW", 0)
+
+
 def write_pool(system, home, links):
     write_scenes(system, home, "pool/a", "pool/b")
     link(home, links)

@@ -138,13 +138,19 @@ def test_close_depth_is_rounded_only_if_whole_millimetres_shrink(side, decimals,
     [
         ("network: {width: 832, height: 480}", (848, 480), 422.8),
         ("image: {width: 848, height: 480}", (832, 480), 422.8 * 832 / 848),
-        ("grabber: {width: 848, height: 480}", (424, 240), 211.4),
     ],
 )
 def test_a_centred_camera_takes_no_unrelated_size(section, size, fx, tmp_path):
     camera = "camera: {fx: 422.8, fy: 422.8, cx: 424.2, cy: 238.6, baseline: 0.05}"
     (tmp_path / "rig.yaml").write_text(f"{camera}\n{section}\n")
     assert read_camera(tmp_path / "rig.yaml", size=size, say=print)["fx"] == pytest.approx(fx)
+
+
+def test_a_size_in_an_unknown_section_is_not_guessed_to_be_the_cameras(tmp_path):
+    camera = "camera: {fx: 422.8, fy: 422.8, cx: 424.2, cy: 238.6, baseline: 0.05}"
+    (tmp_path / "rig.yaml").write_text(f"{camera}\ngrabber: {{width: 848, height: 480}}\n")
+    with pytest.raises(ValueError, match=r"rig\.yaml.*--intrinsics"):
+        read_camera(tmp_path / "rig.yaml", size=(424, 240), say=print)
 
 
 @pytest.mark.expensive
