@@ -7,8 +7,7 @@ import pytest
 from runs import ROOT, checkpoint, difference, metrics, script
 from systems import NAMES, SYSTEMS, tiny_data
 
-from common import config
-from common import stop
+from common import config, stop
 
 
 def parse(name: str, words: str):

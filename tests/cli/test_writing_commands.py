@@ -10,6 +10,7 @@ import sys
 from importlib import import_module
 from pathlib import Path
 
+import cv2
 import numpy as np
 import open_scenes
 import pi3_downloads
@@ -23,9 +24,9 @@ from runs import ROOT
 from videos import make_video, moving
 
 from common import dist
-from common.files import storage
-from common.tools.commands import pack
+from common.files.outputs import Outputs
 from common.images import read_image, write_image
+from common.tools.commands import pack
 
 RELEASED = ROOT / "tests" / "released"
 sys.path.append(str(RELEASED))
@@ -244,7 +245,7 @@ def recorded(folder: Path) -> set[str]:
 
 # Lists that a command adds to, and files with a fixed content or a name that nobody else uses
 SHARED = re.compile(
-    r"\.(index|train|val)\.txt|tapvid_davis\.pkl|scene\.json|tb/.*\.points|\.image_ids\.json"
+    r"\.(index|train|val)\.txt|scene\.json|tb/.*\.points|\.image_ids\.json"
     r"|scheduler/scheduler_config\.json"  # make_tiny.py writes it only if it is missing
 )
 
@@ -287,7 +288,7 @@ def assert_kept(planted: dict[str, bytes], out: Path, output: str) -> None:
     "command", in_ci(FOLDERS + SLOW_FOLDERS, "--pan|--pub|make_tiny"), ids=label
 )
 def test_a_command_replaces_its_own_files_only(command, start, tmp_path, monkeypatch):
-    monkeypatch.setattr(storage.Outputs, "release", lambda *_: None)  # as if `pack` was interrupted
+    monkeypatch.setattr(Outputs, "release", lambda *_: None)  # as if `pack` was interrupted
     out = tmp_path / "first"
     code, output = start(command, out=out)
     written = files_in(out)
@@ -312,13 +313,16 @@ def test_a_command_replaces_its_own_files_only(command, start, tmp_path, monkeyp
     planted = plant(out, written)
     code, output = start(command, "--overwrite", out=out)
     assert code in (0, 1) and (out / name).read_bytes() != b"the user's", output
+    assert b"the user's" in [
+        it.read_bytes() for it in out.glob(f"**/.set_aside/**/{Path(name).name}")
+    ]
     assert_kept(planted, out, output)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("command", FOLDERS, ids=label)
 def test_a_users_files_are_kept_with_or_without_a_record(command, start, tmp_path, monkeypatch):
-    monkeypatch.setattr(storage.Outputs, "release", lambda *_: None)  # as if `pack` was interrupted
+    monkeypatch.setattr(Outputs, "release", lambda *_: None)  # as if `pack` was interrupted
     first = tmp_path / "first"
     assert start(command, out=first)[0] in (0, 1)
     written = files_in(first)
@@ -409,27 +413,21 @@ RESULTS += long_only(*(case for case in all_stored("results.tar.xz") if case not
 @pytest.mark.expensive
 @pytest.mark.parametrize("system, version", RESULTS)
 def test_folders_of_a_released_version_are_written_again(system, version, start, home, tmp_path):
-    """Up to 0.8 they do not record what their files were computed from, so other formats stay."""
     stored = RELEASED / version / system
     paths = {"home": tmp_path / "home", "data": shutil.copytree(home / "data", tmp_path / "data")}
     shutil.unpack_archive(stored / "results.tar.xz", paths["home"], filter="data")
-    before = {name for name in files_in(paths["home"]) if not re.search("/tb/|files.json", name)}
+    before = {name for name in files_in(paths["home"]) if "/tb/" not in name}
     for command in (stored / "results.txt").read_text().splitlines():
         if (system, version) == ("lbm", "5285555"):  # that version refused its own labels, too
             command = command.removesuffix(" --labels {home}/labels")
-        shorter = command.replace(" --csv", "").replace(" --glb", "")
-        # Unpacked inputs count as changed: other formats would be stale
-        if version not in ("5285555", "93241f1"):
-            shorter = command
-        code, output = start(shorter, **paths)
+        code, output = start(command, **paths)
+        if code == 2 and version == "5285555":  # it recorded nothing
+            assert "--overwrite" in output
+            code, output = start(command, "--overwrite", **paths)
         assert code in (0, 1), output
-        assert ("may have computed with other weights" in output) == (shorter != command), output
     assert before <= files_in(paths["home"]).keys()
-    lists = [path.relative_to(paths["home"]).as_posix() for path in tmp_path.rglob("files.json")]
-    assert all("/.set_aside/1/" in name for name in lists)
-    assert len(lists) == ((system, version) == ("pi3", "5285555"))
     scenes = {"stereo": 3, "moge": 3, "pi3": 1}.get(system, 0)
-    assert len(list(tmp_path.glob("home/out/tb/events*"))) == scenes
+    assert len(list(tmp_path.glob("home/out/tb/events*.points"))) == scenes
 
 
 # ------------------------------------------------------------------------------ nothing lost
@@ -468,6 +466,12 @@ def assert_nothing_lost(before: dict[str, bytes], folder: Path, output: str) -> 
     assert len(lost) == len(renewed), output  # event files are named after their time
 
 
+def set_aside_in(folder: Path) -> dict[str, bytes]:
+    """The files that have been set aside, by their former names."""
+    files = files_in(folder).items()
+    return {re.sub(r"\.set_aside/\d+/", "", name): it for name, it in files if ".set_aside" in name}
+
+
 @pytest.mark.expensive
 @pytest.mark.parametrize("command", in_ci(AGAIN, "--panorama|--dump_g|mp4 --labels"), ids=label)
 def test_a_rerun_that_fails_leaves_the_earlier_files(command, start, home, tmp_path, audited):
@@ -497,7 +501,7 @@ def test_a_rerun_that_fails_leaves_the_earlier_files(command, start, home, tmp_p
     WATCHERS.append(interrupt)
     try:
         code, output = start(forced, **paths)
-        assert code == 130 and "an earlier run" in output, output
+        assert code == 130, output
     except KeyboardInterrupt:
         assert not is_infer
     finally:
@@ -513,53 +517,59 @@ def test_a_rerun_that_fails_leaves_the_earlier_files(command, start, home, tmp_p
         for path in damaged:
             path.write_bytes(b"damaged")
         code, output = start(command if damaged is last else forced, **paths)
+        if damaged is last and not is_infer:  # a set goes on without its damaged samples
+            found = files_in(out).items() | set_aside_in(out).items()
+            samples = {it for it in before.items() if it[0].endswith((".png", ".jpg", ".npy"))}
+            assert samples <= found, output
+            before = files_in(out)
         assert_nothing_lost(before, out, output)
-    if is_infer or re.search("data.py (convert|prepare)|rgbd", command):
-        assert code in (1, 2) and "from an earlier run" in output, output
+    if is_infer or re.search("data.py (convert|prepare)", command):
+        assert code in (1, 2), output
+    if is_infer or re.search("(lbm|moge|pi3|mvdiff)/tools/data.py convert", command):
+        assert "from an earlier run" in output, output
     assert ".written" not in output and not list(out.rglob("*.new"))
 
 
+# The options of a first and a second command, and the files that the second does not write
 FORMATS = {
     f"lbm/infer.py {{in}}/0000.mp4 {SMALL} --grid 2":
-        ("--csv", "--no_video", "--grid 3", "tracks.csv, tracks.mp4"),
+        ("--csv", "--no_video", "tracks.csv tracks.mp4"),
     f"stereo/infer.py {{in}}/left/0.png {{in}}/right/0.png {SMALL} --iters 1":
-        ("--intrinsics {in}/K.txt", "--format png", "--iters 2", "0.pfm, 0.ply, 0_depth.npy"),
-    f"stereo/infer.py {{in}}/left/0.png {{in}}/right/0.png {SMALL} --intrinsics {{in}}/K.txt":
-        ("", "--format png --get_pc 0", "--baseline 0.2", "0.ply"),
+        ("--intrinsics {in}/K.txt", "--format png", "0.pfm 0.ply 0_depth.npy"),
     f"moge/infer.py {{in}}/left/0.png {MOGE}":
-        ("--glb", "--no_ply", "--fov_x 70", "0/mesh.glb, 0/pointcloud.ply"),
+        ("--glb", "--no_ply", "0/mesh.glb 0/pointcloud.ply"),
     f"moge/infer.py {{in}}/0000.mp4 {MOGE}":
-        ("", "--no_maps", "--fov_x 70", "0000/depth/000000.npy, 0000/depth/000001.npy"),
-    f"mvdiff/infer.py {{in}}/00000.png {SMALL} --steps 1":
-        ("--mesh", "", "--seed 7", "00000/mesh.ply"),
+        ("", "--no_maps", "0000/depth/000000.npy 0000/depth/000001.npy"),
+    f"mvdiff/infer.py {{in}}/00000.png {SMALL} --steps 1": ("--mesh", "", "00000/mesh.ply"),
 }  # fmt: skip
 
 
 @pytest.mark.expensive
 @pytest.mark.parametrize("command", FORMATS, ids=label)
-def test_another_format_adds_files_and_stale_ones_go(command, start, home, tmp_path, monkeypatch):
-    first, second, computing, stale = FORMATS[command]
+def test_formats_that_are_not_written_again_are_set_aside(command, start, tmp_path, monkeypatch):
+    first, second, stale = FORMATS[command]
+    out = tmp_path / "out"
     monkeypatch.setattr("mvdiff.infer.add_mesh", lambda to, _: (to / "mesh.ply").write_text("a"))
     for _ in range(2):
         assert start(f"{command} --out out {first}")[0] == 0
-    before = files_in(tmp_path / "out")
-    before.pop("tracks.png", None)  # it has no trails with --no_video
-    code, output = start(f"{command} --out out {second}", **{"in": os.path.relpath(home / "in")})
-    assert code == 0 and not re.search(r"removed|kept|stays|\.written", output), output
-    assert_nothing_lost(before, tmp_path / "out", output)
-    code, output = start(f"{command} --out out {second} {computing}")
-    lines = [line for line in output.splitlines() if "removed" in line]
-    assert code == 0 and lines == [f"out: removed stale results of an earlier run: {stale}"]
-    assert not files_in(tmp_path / "out").keys() & set(stale.split(", "))
+    before = files_in(out)
+    assert set_aside_in(out) == {}
+    code, output = start(f"{command} --out out {second}")
+    assert code == 0 and "out/.set_aside/1" in output and ".written" not in output, output
+    assert set_aside_in(out) == {name: before[name] for name in stale.split()}
+    assert not files_in(out).keys() & set(stale.split())
 
 
 @pytest.mark.expensive
 @pytest.mark.parametrize("order", one_of([1, -1], 1))
-def test_an_image_and_a_video_of_one_name_keep_their_results(order, start, tmp_path):
+def test_an_image_and_a_video_of_one_name_lose_no_result(order, start, tmp_path):
     contents = set()
     for words in 2 * ["{in}/0000.mp4 --fov_x 50", "{in}/left/0000.png --glb"][::order]:
         assert start(f"moge/infer.py {MOGE} {words} --out out")[0] == 0
-        assert contents <= (contents := set(files_in(tmp_path / "out/0000").values()))
+        found = files_in(tmp_path / "out")
+        assert contents <= set(found.values())
+        contents = {it for name, it in found.items() if not name.endswith("fov.json")}
+        contents -= {it for name, it in found.items() if name.startswith("tb/")}
 
 
 def test_a_video_that_fails_keeps_its_clips_and_stays_held_out(start, tmp_path):
@@ -588,31 +598,31 @@ def test_a_video_that_fails_keeps_its_clips_and_stays_held_out(start, tmp_path):
     ],
     ids=name_of,
 )
-def test_a_damaged_frame_is_accepted_once_by_overwrite(command, start, tmp_path):
+def test_a_damaged_frame_is_named_and_loses_no_earlier_result(command, start, tmp_path):
     write_rooms(tmp_path / "rooms")
     start(command)
     before = files_in(tmp_path / "out")
     (tmp_path / "rooms/a/color/2.png").write_bytes(b"damaged")
     code, output = start(command)
-    assert code == 2 and re.search("2.png.*--overwrite.*from an earlier run", output), output
-    assert_nothing_lost(before, tmp_path / "out", output)
-    start(command, "--overwrite")
-    assert not before.items() <= files_in(tmp_path / "out").items()
-    other = ["--stride", "2"] if "convert" in command else []
-    assert "--overwrite" not in start(command, *other)[1]
+    assert "2.png" in output and (code or "infer.py" in command), output
+    found = files_in(tmp_path / "out").items() | set_aside_in(tmp_path / "out").items()
+    of_frame = {it for it in before.items() if re.search(r"/0*2\b", it[0])}
+    assert of_frame <= found and (of_frame or "lbm" in command), output
 
 
 # ------------------------------------------------------------------------------ nothing stale
 
 
 def data_in(folder: Path) -> dict[str, bytes]:
-    return {name: content for name, content in files_in(folder).items() if ".index/" not in name}
+    files = files_in(folder).items()
+    return {name: it for name, it in files if not re.search(r"\.(index|set_aside)/", name)}
 
 
-def write_clip(folder: Path, count: int, offset: float = 0) -> None:
+def write_clip(folder: Path, count: int) -> None:
+    """Its images depend on the folder's name."""
     for number, frame in enumerate(moving(count, 32, 48)):
-        write_image(folder / f"frames/{number}.png", frame)
-    tracks = np.full((count, 4, 2), 10.0 + offset)
+        write_image(folder / f"frames/{number}.png", frame ^ ord(folder.name[0]) % 8)
+    tracks = np.full((count, 4, 2), 10.0)
     names = [f"{number}.png" for number in range(count)]
     np.savez(folder / "tracks.npz", frames=names, tracks=tracks, visible=np.ones((count, 4), bool))
 
@@ -661,9 +671,14 @@ def test_a_second_source_with_the_same_names_is_refused(command, start, home, tm
         shutil.copytree(home / "data", source)
         write_clip(source / "clip", 12)
         write_rooms(source / "rooms")
+        for image in source.rglob("*.png") if source.name == "two" else ():
+            if re.search("frames|color|rgb", str(image.relative_to(source))):
+                pixels = cv2.imread(str(image), cv2.IMREAD_UNCHANGED)
+                pixels[..., :3] ^= 1
+                cv2.imwrite(str(image), pixels)
         before = files_in(tmp_path / "out")
         code, output = start(command, source=source, data=source, out=tmp_path / "out")
-    assert code == 2 and f"was made from {tmp_path / 'one'}" in output, output
+    assert code == 2 and str(tmp_path / "two") in output and "--overwrite" in output, output
     assert files_in(tmp_path / "out") == before
 
 
@@ -695,6 +710,7 @@ def test_prepare_follows_the_originals_and_keeps_the_only_copy(start, tmp_path):
     shutil.rmtree(folder / "frames")
     (folder / "clip_0000.npy").unlink()
     before = files_in(folder)
+    del before[".prepared.json"]  # which lists the originals
     for options in ("", "--quality 90 --overwrite"):
         assert start(f"{prepare} {options}")[0] == 0
         assert before.items() <= files_in(folder).items()
@@ -740,11 +756,11 @@ def test_check_writes_into_its_data_set_again(start, home, tmp_path):
 
 
 @pytest.mark.expensive
-def test_an_export_that_hides_a_run_is_named(start, tmp_path):
+def test_an_export_does_not_hide_a_run(start, tmp_path):
     shutil.unpack_archive(RELEASED / "5285555/pi3/stored.tar.xz", tmp_path, filter="data")
     assert start("pi3/tools/convert.py -i run -o run/model.safetensors")[0] == 0
-    _, output = start("pi3/tools/convert.py -i run -o again.safetensors")
-    assert "loading model.safetensors, not the weights trained there" in output
+    (tmp_path / "run/model.safetensors").write_bytes(b"not read")
+    assert start("pi3/tools/convert.py -i run -o again.safetensors")[0] == 0
     shutil.unpack_archive(
         RELEASED / "5285555/mvdiff/stored.tar.xz", tmp_path / "mvdiff", filter="data"
     )

@@ -285,7 +285,7 @@ def test_errors_name_the_output_folder_and_not_the_hidden_one(tmp_path):
 
 def test_a_folder_has_one_writer_and_keeps_no_trace_of_the_lock(tmp_path):
     with locked(tmp_path / "new/out"):
-        with pytest.raises(ValueError, match="new.out"), locked(tmp_path / "new/out"):
+        with pytest.raises(ValueError, match=r"new.out"), locked(tmp_path / "new/out"):
             pass
     assert not list(tmp_path.iterdir())
 

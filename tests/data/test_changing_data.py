@@ -31,10 +31,9 @@ from repetitions import long_only
 from runs import ROOT, call
 from systems import NAMES
 
-from common.files import disk
-from common.files.outputs import OtherSource, Outputs
-from common.files.unfinished import is_unfinished
 from common import verdict
+from common.files import disk, storage
+from common.files.outputs import InTheWay, Outputs
 from common.tools.convert import Sources
 from lbm.dataset import clips_of
 from lbm.readers import elements, find_files, load_pickle
@@ -187,9 +186,11 @@ class Project:
         self.frames = defaultdict(lambda: frames)  # of each source
         self.removed = []
         self.ever_trained = set()
+        self.last_read = None  # by a training
         self.finished = set()  # the sources that the set must have samples of
         self.converted = set()  # the images that must be in the set, or set aside
         self.val = self.vals[:1]
+        self.unused = count()  # numbers for names
         self.history = []
         self.train = import_module(f"{system}.train")
         words = ["--config", ROOT / system / "configs/own.yaml", "--data", home / "set"]
@@ -225,9 +226,7 @@ class Project:
             self.put(*self.removed.pop())
 
     def rename(self):
-        old, new = self.pick(), self.new_name()
-        (self.home / "sources" / old).rename(self.home / "sources" / new)
-        self.sources[new] = self.sources.pop(old)
+        self.move(self.pick(), self.new_name())
 
     def relabel(self):
         name = self.pick()
@@ -277,7 +276,7 @@ class Project:
         with (
             mock.patch.object(self, "val", []),
             mock.patch.object(Sources, "is_current", side_effect=KeyboardInterrupt),
-            mock.patch.object(Outputs, "current_files", side_effect=KeyboardInterrupt),
+            mock.patch.object(Outputs, "resuming", side_effect=KeyboardInterrupt),
         ):
             assert self.convert() is None
 
@@ -304,22 +303,32 @@ class Project:
     # Commands
 
     def convert(self, writes=None):
-        """Returns the output. A source whose name is refused gets one that was never used."""
+        """Returns the output. The user follows a refusal: a renamed source gets its stored name
+        back, and one with another's name gets a name that was never used.
+        """
+        before = images_in(self.home / "set")
         try:
             return self.convert_once(writes)
-        except OtherSource as error:
-            old = re.search(r"other images than .*sources/(\w+)", str(error))[1]
-        new = f"{old}_{len(self.history)}"
+        except InTheWay as error:
+            old = re.search(r"/sources/(\w+)", str(error))[1]
+            stored = re.search(r"the images of (\w+)", str(error))
+        assert images_in(self.home / "set") == before, self.history
+        if stored and stored[1] in self.sources:  # stereo's sources are pairs, not these folders
+            self.move(stored[1])
+        self.move(old, stored and stored[1])
+        return self.convert(writes)
+
+    def move(self, old, new=None):
+        new = new or f"new{next(self.unused)}"
         (self.home / "sources" / old).rename(self.home / "sources" / new)
         self.sources[new] = self.sources.pop(old)
-        return self.convert(writes)
 
     def convert_once(self, writes):
         """writes: interrupt it as it opens its n-th file to write."""
         real_open, opened = io.open, count(1)
 
         def interrupting(file, mode="r", *arguments, **options):
-            has_begun = is_unfinished(self.home / "set")
+            has_begun = (self.home / "set" / storage.UNFINISHED).exists()
             if has_begun and set(mode) & set("wax") and next(opened) == writes:
                 raise KeyboardInterrupt
             return real_open(file, mode, *arguments, **options)
@@ -374,16 +383,15 @@ class Project:
         self.check_nothing_is_lost(converted)
         try:
             trained, held_out, output = self.start_training()
-        except (OSError, ValueError):  # a half-written set may be refused
+        except (OSError, ValueError):  # a half-written set is refused
             assert converted is None, self.history
             return
         read, expected = Counter(trained + held_out), Counter(self.expected())
         about = f"{self.history}\n{converted}\n{output}"
         if converted is None:
-            assert read == expected or "is incomplete" in output, about
+            assert read in (expected, self.last_read), about
         else:
             assert held_out or "nothing is held out" in converted, about
-            assert "is incomplete" not in output, about
             assert not expected - read, about
             gone = {source for source, _, _ in read - expected}
             assert gone <= {source for source, _ in self.removed}, about
@@ -392,6 +400,7 @@ class Project:
             assert self.finished <= there or self.system == "stereo", about  # it mirrors its source
             self.finished = there
 
+        self.last_read = read
         self.ever_trained |= {sample[:2] for sample in trained}
         leaked = self.ever_trained & {sample[:2] for sample in held_out}
         assert bool(leaked) == ("trained on" in output), about

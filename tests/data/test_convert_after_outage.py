@@ -1,7 +1,6 @@
 """The source disk fails in the middle of a conversion, and the command is run again."""
 
 import re
-import shutil
 from importlib import import_module
 from itertools import count
 from pathlib import Path
@@ -84,7 +83,7 @@ def test_a_damaged_frame_alone_does_not_repeat_the_conversion(project):  # noqa:
 @pytest.mark.expensive
 @pytest.mark.parametrize("system", ["moge"])
 @pytest.mark.parametrize("frames", one_of(["567", "6"], "567"))
-def test_the_frames_that_val_reserves_are_held_out(frames, project):  # noqa: F811
+def test_an_outage_does_not_change_which_frames_are_held_out(frames, project):  # noqa: F811
     project.add("a", count=8)
     trial = converting(project, 3, lambda: split_of(project))
     assert trial.expected["val"] == ["a/0005", "a/0006", "a/0007"]
@@ -105,7 +104,7 @@ def test_a_scene_that_is_added_during_an_outage_stays_on_one_side(project):  # n
 @pytest.mark.expensive
 @pytest.mark.parametrize("system", ["moge"])
 @pytest.mark.parametrize("frames", one_of(["567", "6"], "6"))
-def test_val_reserves_the_frames_of_a_public_layout_too(frames, project):  # noqa: F811
+def test_an_outage_does_not_change_the_split_of_a_public_layout(frames, project):  # noqa: F811
     write_scene(project.source, count=8)
     trial = converting(project, 3, lambda: split_of(project))
     assert trial.expected["val"] == [f"ai_001_001/cam_00/00000{i}" for i in (5, 6, 7)]
@@ -114,14 +113,15 @@ def test_val_reserves_the_frames_of_a_public_layout_too(frames, project):  # noq
 
 @pytest.mark.expensive
 @pytest.mark.parametrize("system", ["moge"])
-@pytest.mark.parametrize("added", one_of(["0", "c"], "c"))
-def test_reserved_frames_are_held_out_although_a_scene_was_added(added, project):  # noqa: F811
+@pytest.mark.parametrize("added", one_of(["0", "a", "c"], "c"))
+def test_a_first_conversion_that_an_outage_has_ended_does_not_decide_the_split(added, project):  # noqa: F811
     project.add("a", count=8)
-    trial = converting(project, 3, dict)
-    trial.disturb(Outage(trial.home, r"/in/a/depth/0006", 0))
-    project.add(added, count=6)
+    trial = converting(project, 3, lambda: split_of(project))
+    assert "0006" in trial.disturb(Outage(trial.home, r"/in/a/depth/0006", 0))
+    project.add(added, count=12)
     assert trial.run(trial.command) == ""
-    assert split_of(project)["val"] == ["a/0005", "a/0006", "a/0007"]
+    after_outage = split_of(project)
+    assert trial.disturb(None) == "" and after_outage == split_of(project)
 
 
 @pytest.mark.expensive
@@ -138,21 +138,7 @@ def test_a_shortened_val_is_not_filled_from_an_added_scene(project):  # noqa: F8
 
 @pytest.mark.expensive
 @pytest.mark.parametrize("system", ["moge"])
-@pytest.mark.parametrize(("name", "count"), one_of([("c", 6), ("a", 12)], ("c", 6)))
-def test_frames_stay_reserved_while_the_source_grows(name, count, project):  # noqa: F811
-    project.add("a", count=8)
-    trial = converting(project, 3, dict)
-    outage = Outage(trial.home, r"/in/a/depth/0006", 0)
-    trial.disturb(outage)
-    write_source("moge", trial.home / "more" / name, count)
-    shutil.copytree(trial.home / "more", project.source, dirs_exist_ok=True)
-    assert trial.run(trial.command, outage) == "" and trial.run(trial.command) == ""
-    assert split_of(project)["val"] == ["a/0005", "a/0006", "a/0007"]
-
-
-@pytest.mark.expensive
-@pytest.mark.parametrize("system", ["moge"])
-def test_frames_without_depth_are_not_reserved(project):  # noqa: F811
+def test_frames_without_depth_are_not_held_out(project):  # noqa: F811
     write_scene(project.source, count=8)
     for number in (5, 6, 7):
         write_array(project.source / "ai_001_001" / distance_file(number), np.zeros((48, 64)))
@@ -163,7 +149,7 @@ def test_frames_without_depth_are_not_reserved(project):  # noqa: F811
 
 @pytest.mark.expensive
 @pytest.mark.parametrize("system", ["moge"])
-def test_frames_stay_reserved_if_the_next_conversion_ends_early(project):  # noqa: F811
+def test_the_split_is_the_same_if_the_next_conversion_ends_early_too(project):  # noqa: F811
     project.add("a", count=8)
     trial = converting(project, 3, lambda: split_of(project))
     trial.disturb(Outage(trial.home, r"/in/a/depth/0006", 0))
@@ -175,11 +161,12 @@ def test_frames_stay_reserved_if_the_next_conversion_ends_early(project):  # noq
 @pytest.mark.expensive
 @pytest.mark.parametrize("system", ["moge"])
 @pytest.mark.parametrize("option", one_of(["--overwrite", "--stride 2"], "--overwrite"))
-def test_a_held_out_frame_that_one_conversion_lacks_stays_held_out(option, project):  # noqa: F811
+def test_a_held_out_frame_that_cannot_be_read_stays_held_out(option, project):  # noqa: F811
     project.add("a", count=8)
     trial = converting(project, 3, lambda: split_of(project))
     words = "convert", project.source, project.out, "--val", 3, *option.split()
     command = lambda: runs.call(import_module("moge.tools.data").main, *words)
-    assert trial.run(command, Outage(trial.home, r"/in/a/depth/0007", 0)) == ""
-    assert "a/0007" not in split_of(project)["val"]
+    trial.run(command, disk := Outage(trial.home, r"/in/a/depth/0007", 0))
+    assert bool(disk.fault) == (option == "--overwrite")  # the stride passes over that frame
+    assert ("a/0007" in split_of(project)["val"]) == bool(disk.fault)
     assert trial.harm() == ""

@@ -22,23 +22,20 @@ from repetitions import one_of
 from test_known_sources import ALL, OPTIONS, SPLITTING, relabel
 from test_pi3_data import write_scannet
 
-from common.files import disk
-from common.files import outputs
+from common import options
+from common.files import disk, outputs
 from common.files.outputs import locked
 from common.images import write_image
-from common import options
-from common import system as platform
-from common.run_data import Opened
-from common.overlap import HeldOut
+from common.overlap import HeldOut, SampleFiles
 from common.rgbd.frames import Frame, Reader
-from common.overlap import SampleFiles
+from common.run_data import Opened
 from moge.tools import _lists
 from moge.tools import data as moge_tool
 from moge.tools.scenes import convert_scenes
 
 project = test_known_sources.project
 HOLD = (
-    "import fcntl, sys; f = open(sys.argv[1], 'a'); fcntl.lockf(f, 2); print(flush=True); input()"
+    "import fcntl, sys; f = open(sys.argv[1], 'a'); fcntl.flock(f, 2); print(flush=True); input()"
 )
 
 
@@ -108,26 +105,22 @@ def test_mvdiff_writes_a_cache_only_once_at_a_time(tmp_path):
 
 
 def test_a_file_system_without_locks_works(tmp_path, monkeypatch, capsys):
-    def unsupported(file):
+    def unsupported(*_):
         raise OSError(errno.ENOLCK, "No locks available")
 
-    monkeypatch.setattr(platform, "lock_file", unsupported)
+    monkeypatch.setattr("fcntl.flock", unsupported)
     with locked(tmp_path / "new/out"):
         assert "is not locked" in capsys.readouterr().err
     assert not list(tmp_path.iterdir())
 
 
-def test_a_lock_file_that_cannot_be_read_still_refuses(tmp_path, monkeypatch):
+def test_a_lock_file_that_cannot_be_opened_still_refuses(tmp_path, monkeypatch):
     """As on SMB, while another machine has the lock."""
     denied = PermissionError(errno.EACCES, "Permission denied")
-    opening = mock.mock_open()
-    opening.return_value.read.side_effect = denied
-    monkeypatch.setattr(disk, "open", opening, raising=False)
-    monkeypatch.setattr(platform, "lock_file", mock.Mock(side_effect=denied))
-    with pytest.raises(ValueError, match="another workspace"):
-        disk.lock(tmp_path)
-    with pytest.raises(ValueError, match="another command"), locked(tmp_path):
-        pass
+    monkeypatch.setattr("filelock.FileLock.acquire", mock.Mock(side_effect=denied))
+    for lock in (disk.locking_run, locked):
+        with pytest.raises((ValueError, PermissionError)), lock(tmp_path):
+            pass
 
 
 # ------------------------------------------------------------------------------ the only copy
@@ -143,7 +136,7 @@ def test_another_recording_needs_overwrite(project, folder, monkeypatch):
     project.source = project.source.parent / folder
     project.add("other")
     (project.source / "other").rename(project.source / "scan")
-    with pytest.raises(ValueError, match="replace it with --overwrite"):
+    with pytest.raises(ValueError, match="--overwrite"):
         project.convert(val=0)
     assert project.contents() == before
     monkeypatch.setitem(OPTIONS, project.system, [*OPTIONS.get(project.system, []), "--overwrite"])
@@ -157,7 +150,7 @@ def test_another_stride_is_the_same_recording(project, monkeypatch):
     for stride, frames in ((3, 5), (4, 4)):
         monkeypatch.setitem(OPTIONS, project.system, ["--stride", stride])
         project.convert(val=0)
-        assert len(list(project.out.rglob("*.jpg"))) == frames
+        assert len(list(project.out.glob("a/**/*.jpg"))) == frames
 
 
 @with_systems(["stereo"], "stereo")
@@ -169,7 +162,7 @@ def test_a_part_of_the_source_does_not_replace_the_set(project, has_record):
     if not has_record:
         (project.out / ".written/sources.jsonl").unlink()
     project.source /= "day1"
-    with pytest.raises(ValueError, match="with other pairs"):
+    with pytest.raises(outputs.InTheWay, match="day1"):
         project.convert(val=0)
     assert project.samples() == before
 
@@ -183,7 +176,7 @@ def test_a_set_that_was_killed_while_files_moved_survives_wrong_commands(project
     if child := os.fork():
         os.waitpid(child, 0)
     else:
-        outputs._move_files = lambda *_: os.kill(os.getpid(), signal.SIGKILL)
+        outputs._move = lambda *_: os.kill(os.getpid(), signal.SIGKILL)
         try:
             project.convert(val=0)
         finally:
@@ -209,7 +202,7 @@ def test_the_labels_of_a_clip_are_identified_by_all_its_frames(tmp_path):
 
 
 @pytest.mark.expensive
-def test_labels_of_0_13_accept_their_moved_frames_and_no_others(tmp_path):
+def test_labels_of_0_13_refuse_other_frames_until_overwrite(tmp_path):
     archive = runs.ROOT / "tests/released/d2b4151/lbm/results.tar.xz"
     shutil.unpack_archive(archive, tmp_path, filter="data")
     moved = (tmp_path / "in").rename(tmp_path / "moved")
@@ -217,7 +210,7 @@ def test_labels_of_0_13_accept_their_moved_frames_and_no_others(tmp_path):
     words = ["--labels", tmp_path / "labels", *"--checkpoint small --grid 1 --no_video".split()]
     output = runs.script("lbm/infer.py", other, "--out", tmp_path / "out1", *words, code=2)
     assert "was made from" in output
-    runs.script("lbm/infer.py", moved / "left", "--out", tmp_path / "out2", *words)
+    runs.script("lbm/infer.py", moved / "left", "--out", tmp_path / "out2", *words, "--overwrite")
 
 
 @pytest.mark.expensive
@@ -361,7 +354,8 @@ def test_moge_converts_with_a_users_reader_that_names_no_inputs(tmp_path):
             return Frame(image, np.full((24, 32), 2, np.float32), K, np.eye(4))
 
     write_image(tmp_path / "raw/wall/0.png", np.zeros((24, 32, 3), np.uint8))
-    names = convert_scenes(Mine(tmp_path / "raw", "mine"), tmp_path / "out", 1, [])
+    with locked(tmp_path / "out"):
+        names = convert_scenes(Mine(tmp_path / "raw", "mine"), tmp_path / "out", 1, [])
     assert names == ["wall/000000"]
 
 
@@ -370,7 +364,7 @@ def test_moge_converts_with_a_users_reader_that_names_no_inputs(tmp_path):
 
 @with_systems(["lbm", "stereo", "pi3"], "pi3")
 def test_a_forgotten_val_that_is_stopped_in_time_moves_nothing(project, monkeypatch):
-    def stop(*_):
+    def stop(*_, **__):
         raise KeyboardInterrupt
 
     project.add("b", "c")

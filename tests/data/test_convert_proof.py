@@ -15,9 +15,9 @@ from open_scenes import render_scene, write_omega
 from repetitions import one_of
 from runs import call
 
+from common import verdict
 from common.files import disk
 from common.files.depth import write_depth
-from common import verdict
 from common.tools.convert import Proof
 from lbm.readers import list_sequences, load_tracks
 from lbm.tools import data as lbm_tool
@@ -184,7 +184,7 @@ def test_moge_counts_each_reason(tmp_path, capsys):
         moge_tool.convert(tmp_path / "s", tmp_path / "out", overwrite=True, max_depth=1)
     assert files_of(tmp_path / "out") == before
     with pytest.raises(ValueError, match=r"no depth remains \(0, negative values and NaN"):
-        moge_tool.convert(sequence(tmp_path / "negative", -depth), tmp_path / "out")
+        moge_tool.convert(sequence(tmp_path / "negative", -depth), tmp_path / "other")
 
 
 @pytest.mark.parametrize("tool", [moge_tool, pi3_tool])

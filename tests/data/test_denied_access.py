@@ -18,12 +18,11 @@ from boards import logged
 from repetitions import long_only
 from systems import SYSTEMS, tiny_data
 from test_known_sources import ALL, OPTIONS, project  # noqa: F401
-from test_links import LISTING, age, check, link, packed, split_of, tool, trained
-from test_links import write_scenes, write_split
+from test_links import LISTING, age, check, link, packed, split_of, tool, trained, write_scenes
+from test_links import write_split
 
-from common import source
+from common import hub, source
 from common.files import index
-from common import hub
 
 for name in ALL:  # once, instead of in each child
     import_module(f"{name}.tools.data")
@@ -235,7 +234,7 @@ def test_another_users_checkout_is_not_said_to_have_no_commit(root, monkeypatch)
 # ------------------------------------------------------------------------------ model caches
 
 
-def test_a_denied_download_uses_the_cache_or_names_the_variable(tmp_path, monkeypatch):
+def test_a_denied_download_uses_the_cache_or_gives_the_reason(tmp_path, monkeypatch):
     error = PermissionError(errno.EACCES, os.strerror(errno.EACCES), "token")
     file = tmp_path / "model.safetensors"
     cached = mock.Mock(return_value=str(file))
@@ -243,5 +242,5 @@ def test_a_denied_download_uses_the_cache_or_names_the_variable(tmp_path, monkey
     monkeypatch.setattr("huggingface_hub.try_to_load_from_cache", cached)
     assert hub.download("owner/model", [file.name]) == file
     cached.return_value = None
-    with pytest.raises(PermissionError, match=r"Permission denied.*HF_HUB_CACHE"):
+    with pytest.raises(OSError, match=r"owner/model.*Permission denied"):
         hub.download("owner/model", [file.name])

@@ -17,10 +17,11 @@ from open_scenes import SIZE, write_omega, write_wai
 from pi3_downloads import co3d_viewpoint, put
 from stereo_trees import forms, random_pair
 from stereo_trees import put as put_label
-from test_known_sources import ALL, OPTIONS, project, write_source  # noqa: F401
+from test_known_sources import ALL, OPTIONS, project, relabel, write_source  # noqa: F401
 from test_links import link, write_scenes
 from test_public_trees import scannet, tartanair
 
+from common.files import index
 from common.tools import commands
 from lbm.readers import list_sequences, list_videos
 from mvdiff.readers import list_objects
@@ -37,6 +38,7 @@ def home(tmp_path, monkeypatch) -> Path:
     home.mkdir()
     monkeypatch.setenv("XDG_CACHE_HOME", str(home / "cache"))
     monkeypatch.setattr(tempfile, "tempdir", str(home / "cache"))
+    monkeypatch.setattr(index, "SLOW", -1)  # so that even these small sets use their stored lists
     return home
 
 
@@ -296,19 +298,10 @@ def test_a_long_outage_loses_no_linked_scene(home):
     trial.fail_throughout(root / "b", home / "set/val/c")
 
 
-def test_a_bad_pose_file_costs_only_its_frame_until_the_set_is_indexed_again(home):
-    root = home / "set"
-    own_folders(root)
-    readers = []
-    command = lambda: readers.append(open_reader("folder", root))
-    trial = Trial(home, [home / "cache"], command, lambda: frames_of(readers[-1]))
-    for _ in range(2):  # the second command finds the stored index
-        disk = Disk(home, outage=root / "a/pose/0000.txt")
-        assert (trial.run(command, disk) if readers[1:] else trial.disturb(disk)) == ""
-        assert trial.result() == trial.expected | {"a": trial.expected["a"][1:]}
-        assert "0000.txt" in readers[-1].left_out
-        assert "tools/data.py index" in readers[-1].left_out
-    tool("pi3", "index", root)
+def test_a_long_outage_of_a_pose_file_ends_the_listing(home):
+    own_folders(home / "set")
+    trial = indexing(home, lambda: frames_of(open_reader("folder", home / "set")))
+    assert "0000.txt" in trial.disturb(Disk(home, outage=home / "set/a/pose/0000.txt"))
     assert trial.harm() == ""
 
 
@@ -358,8 +351,10 @@ def test_a_second_outage_removes_no_converted_frame(system, home):
     trial = converting(system, home)
     assert trial.disturb(Disk(home, outage=home / "in/b/color/0000.png"))
     assert trial.run(trial.command, Disk(home, outage=home / "in/b/depth/0001.npy"))
-    assert (home / "out/b/0001/image.jpg").exists()
-    assert "b/0001" in (home / "out/.val.txt").read_text()
+    assert trial.harm() == ""
+    relabel("moge", home / "in/b", 3.0)
+    assert trial.run(trial.command, Disk(home, outage=home / "in/b/depth/0001.npy"))
+    assert files_in(home / "out", ".set_aside/") == trial.expected
 
 
 def converting_hypersim(home: Path) -> Trial:

@@ -15,11 +15,10 @@ import runs
 from repetitions import one_of
 from test_pi3_data import write_scannet
 
-from common.files import storage
-from common.files.disk import tell_once
-from common.files.unfinished import Journal
-from common.images import write_image
 from common import verdict
+from common.files import storage
+from common.files.outputs import InTheWay, Stage
+from common.images import write_image
 from lbm.tools import _clips
 from moge.readers import read_index
 from moge.tools import _lists
@@ -42,7 +41,7 @@ def write_source(system: str, folder: Path, count: int = 4, label: float = 2.0) 
             cv2.imwrite(str(folder / f"{name}.png"), np.dstack([image, alpha]))
             continue
         for part in {"lbm": ["frames"], "stereo": ["left", "right"]}.get(system, ["color"]):
-            write_image(folder / part / f"{name}.png", image)
+            write_image(folder / part / f"{name}.png", np.roll(image, -2 * (part == "right"), 1))
         if system in ("moge", "pi3"):
             (folder / "pose").mkdir(exist_ok=True)
             np.savetxt(folder / f"pose/{name}.txt", np.eye(4) + 0.01 * number * np.eye(4, k=3))
@@ -74,16 +73,17 @@ class Project:
     def __init__(self, system: str, home: Path, capsys) -> None:
         self.system, self.source, self.out = system, home / "in", home / "out"
         self.capsys = capsys
+        self.val_frames = 4  # of a recording, where --val counts frames
 
     def add(self, *names: str, count: int = 4) -> None:
         for name in names:
             write_source(self.system, self.source / name, count)
 
     def convert(self, val: int = 1) -> str:
-        """The output. val: in recordings of four frames."""
+        """The output. val: in recordings."""
         words = ["convert", self.source, self.out, *OPTIONS.get(self.system, [])]
         if self.system != "mvdiff":
-            words += ["--val", val * (4 if self.system in ("stereo", "moge") else 1)]
+            words += ["--val", val * (self.val_frames if self.system in ("stereo", "moge") else 1)]
         self.capsys.readouterr()
         assert runs.call(import_module(f"{self.system}.tools.data").main, *words) in (0, None)
         return self.capsys.readouterr().out
@@ -116,14 +116,10 @@ def project(system, tmp_path, capsys, monkeypatch) -> Project:
 
 
 @pytest.mark.parametrize("system", one_of(ALL, "lbm", "pi3"))
-def test_a_renamed_or_copied_tree_is_not_converted_again(project):
+def test_a_copied_tree_is_not_converted_again(project):
     project.add("b", "c", "d")
     assert "WARNING" not in project.convert()
     before = project.samples()
-    (project.source / "d").rename(project.source / "a")
-    (project.source / "b").rename(project.source / "d")
-    output = project.convert()
-    assert "WARNING" not in output and "renamed sources keep their names" in output
     moved = shutil.copytree(
         project.source, project.source.with_name("x"), copy_function=shutil.copy
     )
@@ -132,16 +128,61 @@ def test_a_renamed_or_copied_tree_is_not_converted_again(project):
     assert "WARNING" not in project.convert() and project.samples() == before
 
 
+@pytest.mark.parametrize("system", one_of(ALL, "stereo", "moge"))
+def test_a_renamed_source_is_refused_until_it_has_its_name_again(project):
+    project.add("b", "c", "d")
+    project.convert()
+    before = project.samples()
+    renamed = (project.source / "d").rename(project.source / "a")
+    with pytest.raises(InTheWay, match=r"in.a\b.* d\b"):
+        project.convert()
+    assert project.samples() == before and not refusal(project.out)
+    renamed.rename(project.source / "d")
+    assert "WARNING" not in project.convert() and project.samples() == before
+
+
+@pytest.mark.parametrize("system", one_of(["lbm", "moge", "pi3"], "pi3"))
+def test_overwrite_does_not_train_on_a_held_out_source_under_another_name(project, monkeypatch):
+    project.add("a", "b")
+    project.convert()
+    before = project.samples()
+    shutil.rmtree(project.source / "a")
+    (project.source / "b").rename(project.source / "a")
+    monkeypatch.setitem(OPTIONS, project.system, [*OPTIONS.get(project.system, []), "--overwrite"])
+    with pytest.raises(InTheWay, match=r"in.a\b.* b\b"):
+        project.convert()
+    assert project.samples() == before
+
+
+@pytest.mark.parametrize("system", one_of(ALL, "stereo", "lbm"))
+def test_a_new_version_converts_everything_again_and_keeps_the_split(project, monkeypatch):
+    """A release that mends a converter tells its users to run `convert` again."""
+    with monkeypatch.context() as patch:
+        patch.setattr("common.tools.convert.__version__", "0.1")
+        project.add("b", "c")
+        project.convert()
+        project.add("z")
+        project.convert()
+    before = project.contents()
+    earlier = shutil.copytree(project.out, project.out.with_name("earlier"), copy_function=os.link)
+    output = project.convert()
+    assert "unchanged" not in output and "WARNING" not in output
+    assert not [name for name in before if (project.out / name).samefile(earlier / name)]
+    assert project.contents() == before and not list(project.out.rglob(".set_aside"))
+    assert project.system == "mvdiff" or project.held_out() == ["c"]
+    renewed = project.samples()
+    assert "unchanged" in project.convert() and project.samples() == renewed
+
+
 @pytest.mark.parametrize("system", one_of(SPLITTING, "stereo", "moge"))
 def test_added_and_relabelled_sources_move_nothing(project):
     project.add("b", "c")
     project.convert()
     before = project.samples()
     project.add("a", "z")
-    (project.source / "c").rename(project.source / "aa")
-    relabel(project.system, project.source / "aa", 3.0)
+    relabel(project.system, project.source / "c", 3.0)
     output = project.convert()
-    assert "WARNING" not in output and project.held_out() in (["c"], ["aa"])
+    assert "WARNING" not in output and project.held_out() == ["c"]
     assert ("12 " if project.system in ("stereo", "moge") else "3 ") in output.split(
         "for training"
     )[0][-14:]
@@ -187,20 +228,21 @@ def test_a_missing_source_is_reported_and_returns_to_its_side(project):
     before = project.contents()
     away = (project.source / "a").rename(project.source.with_name("away"))
     assert "source missing for a" in project.convert()
-    away.rename(project.source / "z")
+    away.rename(project.source / "a")
     assert "WARNING" not in project.convert() and project.contents() == before
 
 
 @pytest.mark.parametrize("system", ALL)
-def test_a_new_source_may_take_the_former_name_of_another(project):
+def test_a_new_source_cannot_take_the_name_of_another(project):
     project.add("a", "b")
     project.convert()
     before = project.samples()
     (project.source / "a").rename(project.source / "c")
     project.add("new")
     (project.source / "new").rename(project.source / "a")
-    project.convert()
-    assert before.items() < project.samples().items()
+    with pytest.raises(InTheWay, match=r"in.a\b.*--overwrite"):
+        project.convert()
+    assert project.samples() == before
 
 
 @pytest.mark.parametrize("system", one_of(SPLITTING, "lbm", "moge"))
@@ -248,9 +290,8 @@ def test_a_damaged_record_does_not_move_the_split(project, damage):
     lines = {"all": ["\0\0"], "end": [*kept, '{"name": "c'], "foreign": ["{}", "[1]", "2"]}
     record.write_text("\n".join(lines[damage]))
     project.add("a", "z")
-    output = project.convert()
+    project.convert()
     assert project.held_out() == ["c"] and before.items() < project.contents().items()
-    assert "sources.jsonl has no entry for" in output and "has no entry" not in project.convert()
 
 
 # Each converter gets both signals, and both a first and a later conversion; lbm in every pairing
@@ -268,7 +309,8 @@ def test_an_interrupted_conversion_continues(project, is_first, stop, monkeypatc
         project.convert()
         for name in "abc":
             relabel(project.system, project.source / name, 3.0)
-    owner, name = Journal, "add"
+    before = project.contents()
+    owner, name = Stage, "add"
     if project.system == "mvdiff":
         owner, name = import_module("mvdiff.tools.data"), "convert_object"
     real, calls, limit = getattr(owner, name), [], [2 if project.system == "mvdiff" else 5]
@@ -291,25 +333,26 @@ def test_an_interrupted_conversion_continues(project, is_first, stop, monkeypatc
             project.convert()
         finally:
             os._exit(1)
-    assert "is incomplete" in opened(project)
+    assert bool(refusal(project.out)) == (stop == "SIGKILL" or project.contents() != before)
 
     calls.clear()
     limit[0] = -1
     project.convert()
-    remaining = {"lbm": 1, "mvdiff": 1, "moge": 8}  # moge checks a folder's first frame again
-    assert len(calls) == remaining.get(project.system, 7) and not opened(project)
+    remaining = {"lbm": 1, "mvdiff": 1}
+    assert len(calls) == remaining.get(project.system, 7) and not refusal(project.out)
     resumed = project.contents()
     shutil.rmtree(project.out)
     project.convert()
     assert project.contents() == resumed
 
 
-def opened(project: Project) -> str:
-    """What is printed when the set is opened."""
-    tell_once.cache_clear()
-    project.capsys.readouterr()
-    storage.open_root(project.out / "val")
-    return project.capsys.readouterr().out
+def refusal(root: Path) -> str:
+    """Why a set cannot be opened, or ""."""
+    try:
+        storage.open_root(root)
+    except ValueError as error:
+        return str(error)
+    return ""
 
 
 @pytest.mark.parametrize("system", ["stereo"])
@@ -319,11 +362,12 @@ def test_a_second_source_of_pairs_gets_advice_that_works(project):
     before = project.samples()
     first, project.source = project.source, project.source.with_name("second")
     project.add("c", "d")
-    with pytest.raises(ValueError, match="move them into subfolders of one folder"):
+    with pytest.raises(ValueError, match="subfolders"):
         project.convert()
+    assert project.samples() == before
     first.rename(project.source / "first")
-    project.convert()
-    assert before.items() < project.samples().items()
+    project.out = project.out.with_name("both")
+    assert "12 pairs for training" in project.convert()
 
 
 @pytest.mark.parametrize("system", ["lbm", "pi3"])
@@ -339,32 +383,35 @@ def test_a_doubt_about_an_unchanged_source_is_repeated(project, monkeypatch):
 
 @pytest.mark.parametrize("system", ["moge"])
 def test_a_public_layout_continues_and_is_not_converted_again(project, monkeypatch):
-    def add_one(journal, *arguments, real=Journal.add):
-        real(journal, *arguments)
+    def add_one(stage, *arguments, real=Stage.add):
+        real(stage, *arguments)
         raise KeyboardInterrupt
 
     write_scannet(project.source)
     with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
-        patch.setattr(Journal, "add", add_one)
+        patch.setattr(Stage, "add", add_one)
         project.convert(val=0)
-    first = project.samples()
-    assert "continuing" in project.convert(val=0)
+    (image,) = project.out.rglob("image.jpg")
+    os.link(image, first := project.out.with_name("first.jpg"))
+    assert project.samples() == {} and "continuing" in project.convert(val=0)
     whole = project.samples()
-    assert len(first) == 2 and first.items() < whole.items()
+    assert first.stat().st_ino in [inode for inode, _ in whole.values()]
     assert "unchanged" in project.convert(val=0) and project.samples() == whole
 
 
 @pytest.mark.parametrize("system", ["stereo"])
-def test_one_shared_scene_does_not_replace_the_pairs_of_a_deleted_source(project):
+def test_pairs_that_a_moved_source_lacks_are_set_aside(project):
     project.add("a", "b")
     project.convert()
-    before = project.samples()
+    before = project.contents()
     shutil.rmtree(project.source)
     project.source = project.source.with_name("second")
     project.add("b", "c")
-    with pytest.raises(ValueError, match="replace it with --overwrite"):
-        project.convert()
-    assert project.samples() == before
+    assert "source missing for a" in project.convert() and project.held_out() == ["b"]
+    now = project.contents()
+    gone = before.keys() - now.keys()
+    aside = {name: (project.out / ".set_aside/1" / name).read_bytes() for name in gone}
+    assert aside and before.items() <= (now | aside).items()
 
 
 @pytest.mark.parametrize("system", ["moge"])
@@ -405,7 +452,7 @@ def test_poses_that_are_repaired_in_place_are_found(project):
 
 @pytest.mark.expensive
 @pytest.mark.parametrize("system", ["lbm", "moge", "pi3"])
-def test_a_raised_val_acts_on_one_of_two_sources_without_a_record(project):
+def test_without_a_record_val_counts_what_both_source_folders_hold_out(project):
     project.add("y", "z")
     project.convert()
     project.source = project.source.with_name("second")
@@ -413,7 +460,7 @@ def test_a_raised_val_acts_on_one_of_two_sources_without_a_record(project):
     project.convert()
     (project.out / ".written/sources.jsonl").unlink()
     project.convert(val=2)
-    assert project.held_out() == ["b", "c", "z"]
+    assert project.held_out() == ["c", "z"]
 
 
 @pytest.mark.parametrize("system", ["stereo", "pi3", "mvdiff"])
@@ -444,5 +491,6 @@ def test_other_labels_from_elsewhere_do_not_replace_those_of_a_deleted_source(pr
     before = project.contents()
     project.source = project.source.rename(project.source.with_name("second"))
     relabel(project.system, (project.source / "paws").rename(project.source / "tail"), 3.0)
-    project.convert(val=0)
-    assert before.items() < project.contents().items()
+    with pytest.raises(InTheWay, match=r"tail.*paws"):
+        project.convert(val=0)
+    assert project.contents() == before

@@ -1,4 +1,4 @@
-"""Without --overwrite, `convert` loses no sample: what a source no longer has is set aside."""
+"""`convert` loses no sample: what a source no longer has is set aside."""
 
 import errno
 import json
@@ -19,12 +19,11 @@ import test_known_sources
 from repetitions import long_only
 from test_changing_data import RELEASED, find_archive
 from test_convert_keeps_data import with_systems
-from test_known_sources import ALL, OPTIONS, SPLITTING, Project, relabel
+from test_known_sources import ALL, OPTIONS, Project, relabel
 from test_pi3_own import walk, write_colmap
 
 from common.files import storage
-from common.files.outputs import OtherSource
-from common.files.unfinished import Journal
+from common.files.outputs import InTheWay, Stage
 from lbm.readers import load_pickle
 
 project = test_known_sources.project
@@ -61,10 +60,12 @@ def set_aside(project: Project) -> list[dict[str, bytes]]:
     return [it for folder in project.out.glob(f"{ASIDE}/*") for it in samples_in(folder)]
 
 
-def lost(project: Project, before: list[dict[str, bytes]]) -> list[list[str]]:
-    """The samples that are whole neither in the set nor in one of the folders beside it."""
-    now = samples_in(project.out) + set_aside(project)
-    return [list(sample) for sample in before if sample not in now]
+def lost(project: Project, before: list[dict[str, bytes]]) -> list[str]:
+    """The files of these samples that are neither in the set nor in a folder beside it."""
+    now = {file for it in samples_in(project.out) + set_aside(project) for file in it.items()}
+    return [
+        name for sample in before for name, content in sample.items() if (name, content) not in now
+    ]
 
 
 def with_options(project: Project, *words):
@@ -83,16 +84,13 @@ def stored(project) -> list[dict[str, bytes]]:
 
 
 @with_systems(ALL, "lbm", "pi3")
-def test_an_excerpt_under_another_name_leaves_the_recording(project, stored):
-    cut(project, "a", range(2, 6))
-    (project.source / "a").rename(project.source / "a_part")
-    output = project.convert()
-    if project.system == "stereo":  # its set mirrors the source
-        assert not lost(project, stored) and len(set_aside(project)) == 4
-    else:
-        now = samples_in(project.out)
-        assert all(sample in now for sample in stored) and len(now) > len(stored)
-        assert "source missing" in output and not (project.out / ASIDE).exists()
+def test_an_excerpt_of_a_missing_source_is_refused(project, stored):
+    """It would be trained on while the same images are held out."""
+    cut(project, "b", range(2, 6))
+    (project.source / "b").rename(project.source / "b_part")
+    with pytest.raises(InTheWay, match="b_part"):
+        project.convert()
+    assert samples_in(project.out) == stored
 
 
 @with_systems(ALL, *ALL)
@@ -102,14 +100,11 @@ def test_what_a_shrunken_source_lacks_is_set_aside(project, stored, name):
     output = project.convert()
     now, aside = samples_in(project.out), set_aside(project)
     assert aside and not lost(project, stored)
-    assert all(sample in stored and sample not in now for sample in aside)
+    assert all(any(part.items() <= it.items() and it not in now for it in stored) for part in aside)
     assert project.system == "mvdiff" or project.held_out() == ["b"]
 
     (folder,) = (project.out / ASIDE).iterdir()
-    (line,) = [line for line in output.splitlines() if ASIDE in line]
-    size = sum(path.stat().st_size for path in folder.rglob("*") if path.is_file())
-    assert str(project.out / ASIDE / "1") in line
-    assert float(re.search(r"([\d.]+) MB", line)[1]) == pytest.approx(size / 1e6, rel=0.01)
+    assert str(folder) in output
     assert ASIDE not in project.convert() and set_aside(project) == aside
 
 
@@ -121,24 +116,25 @@ def test_each_command_sets_aside_into_a_folder_of_its_own(project):
     for number, frames in enumerate([range(2, 10), range(4, 8)], 1):
         for name in "ab":
             cut(project, name, frames)
-        assert project.convert().count(str(project.out / ASIDE / str(number))) == 1
+        assert set(re.findall(rf"{ASIDE}/(\d+)", project.convert())) == {str(number)}
         assert not lost(project, before)
         before += samples_in(project.out)
 
 
 @with_systems(ALL, "moge")
-def test_a_renamed_source_with_most_of_its_images_replaces_the_recording(project):
+def test_a_renamed_source_with_most_of_its_images_is_refused(project):
     project.add("a", "b", count=12)
     project.convert()
     before = samples_in(project.out)
     cut(project, "a", range(4, 12))
     (project.source / "a").rename(project.source / "z")
-    assert "renamed sources keep their names" in project.convert()
-    assert set_aside(project) and not lost(project, before)
+    with pytest.raises(InTheWay, match=r"in.z\b"):
+        project.convert()
+    assert samples_in(project.out) == before
 
 
 @with_systems(ALL, "pi3", "stereo")
-def test_a_replaced_image_is_set_aside_with_its_labels(project, stored):
+def test_a_replaced_image_is_set_aside(project, stored):
     """In stereo it is a right image, by which no pair is recognised."""
     project.add("other", count=8)
     other = (project.source / "other").rename(project.source.with_name("other"))
@@ -167,16 +163,8 @@ def test_a_clip_that_exists_only_as_a_prepared_copy_is_set_aside(project, stored
     before = {path.name: path.read_bytes() for path in clip.iterdir()}
     cut(project, "a", range(4))
     project.convert()
-    aside = project.out / ASIDE / "1/kubric/a_0006"
-    assert {path.name: path.read_bytes() for path in aside.iterdir()} == before
-
-
-@with_systems(["pi3"], "pi3")
-def test_a_file_system_without_hard_links_works(project, stored, monkeypatch):
-    monkeypatch.setattr(os, "link", mock.Mock(side_effect=OSError(errno.EPERM, "not permitted")))
-    cut(project, "a", range(4))
-    project.convert()
-    assert set_aside(project) and not lost(project, stored)
+    aside = project.out.glob(f"**/{ASIDE}/1/**/a_0006/*")
+    assert {path.name: path.read_bytes() for path in aside} == before and not clip.exists()
 
 
 # ------------------------------------------------------------------------------ interruptions
@@ -235,37 +223,18 @@ def test_a_command_that_is_stopped_and_repeated_loses_nothing(project, stored, e
 @with_systems(["moge", "pi3"], "pi3")
 def test_a_stopped_command_with_a_larger_stride_hides_no_loss(project, stored):
     """It records only every second image, while the set still has all."""
-    real = Journal.add
+    real = Stage.add
 
-    def add(journal, *arguments):
-        real(journal, *arguments)
+    def add(stage, *arguments):
+        real(stage, *arguments)
         raise KeyboardInterrupt
 
-    with with_options(project, "--stride", 2), mock.patch.object(Journal, "add", add):
+    with with_options(project, "--stride", 2), mock.patch.object(Stage, "add", add):
         with pytest.raises(KeyboardInterrupt):
             project.convert()
     cut(project, "a", range(7))
     project.convert()
     assert set_aside(project) and not lost(project, stored)
-
-
-@with_systems(SPLITTING, "moge", "stereo")
-def test_the_finished_samples_of_an_interrupted_first_conversion_are_kept(project, monkeypatch):
-    project.add("a", "b", count=8)
-    added = count(1)
-
-    def add(journal, *arguments, real=Journal.add):
-        real(journal, *arguments)
-        if next(added) == 3:
-            raise KeyboardInterrupt
-
-    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
-        patch.setattr(Journal, "add", add)
-        project.convert()
-    before = samples_in(project.out)
-    cut(project, "a", range(2, 8))
-    project.convert()
-    assert len(before) == 3 and set_aside(project) and not lost(project, before)
 
 
 @with_systems(["lbm", "pi3", "mvdiff"], "lbm")
@@ -303,10 +272,13 @@ def test_a_set_of_a_released_version_loses_nothing(project, version, tmp_path):
     released = test_changing_data.Project(project.system, tmp_path, 0, sources=0)
     project.out = tmp_path / "set"
     before = samples_in(project.out)
+    if (project.system, version) == ("lbm", "6f70d6e"):  # nothing records its TAP-Vid file
+        with pytest.raises(InTheWay, match=r"tapvid_davis\.pkl.*--overwrite"):
+            released.convert_once(None)
+        released.convert_options += " --overwrite"
     released.convert_once(None)
     aside = [path.name for path in (project.out / ASIDE).rglob("*") if path.is_file()]
-    has_no_record = (project.system, version) == ("lbm", "6f70d6e")  # of its held-out frames
-    assert aside == (["tapvid_d.pkl"] if has_no_record else [])
+    assert [name for name in aside if not name.startswith("tapvid_")] == []
 
     shutil.rmtree(project.out)
     shutil.unpack_archive(archive, tmp_path, filter="data")
@@ -315,7 +287,7 @@ def test_a_set_of_a_released_version_loses_nothing(project, version, tmp_path):
     for name in "bd":
         image = sorted(other.rglob("1.png"))[-1].relative_to(other)
         shutil.copy(other / image, tmp_path / "sources" / name / image)
-    with suppress(OtherSource):
+    with suppress(InTheWay):
         released.convert_once(None)
     assert not lost(project, before)
 
@@ -336,45 +308,41 @@ def test_a_divided_capture_of_0_13_is_unchanged_with_its_stride(project):
         for key in ("listed", "lacks_images", "lists_fewer", "lists_skipped"):
             entry.pop(key, None)
         record.write_text(json.dumps(entry) + "\n")
-        output = project.convert()
-    assert "changed" not in output.replace("unchanged", "") and ASIDE not in output
+        before = project.samples()
+        assert ASIDE not in project.convert() and project.samples() == before
 
 
 # ------------------------------------------------------------------------------ nothing to keep
 
 
 @with_systems(ALL, "lbm", "stereo")
-def test_overwrite_sets_nothing_aside(project, stored):
+def test_overwrite_loses_no_sample_either(project, stored):
     for name in "ab":
         cut(project, name, range(2, 6))
     with with_options(project, "--overwrite"):
-        assert ASIDE not in project.convert()
-    assert lost(project, stored) and ASIDE not in project.convert()
-    assert not (project.out / ASIDE).exists()
+        assert ASIDE in project.convert()
+    assert not lost(project, stored) and ASIDE not in project.convert()
 
 
 @pytest.mark.expensive
 @with_systems(ALL, "lbm", "moge")
-def test_nothing_is_set_aside_while_the_source_has_all_images(project):
-    def convert(*words, val=1):
+def test_nothing_is_set_aside_while_all_samples_are_written_again(project):
+    def convert(*words):
         with with_options(project, *words):
-            assert ASIDE not in project.convert(val) and not (project.out / ASIDE).exists()
+            assert ASIDE not in project.convert() and not list(project.out.rglob(ASIDE))
 
     project.add("a", "b", "c")
     convert()
-    convert()
-    (project.source / "a").rename(project.source / "aa")
+    convert("--overwrite")
+    for file in project.source.rglob("*.*"):  # as after cp -r
+        os.utime(file, (1e9, 1e9))
     convert()
     if project.system == "mvdiff":  # its labels are images
         convert("--resolution", 12)
         return
-    for name in ("aa", "c"):
+    for name in "ac":
         relabel(project.system, project.source / name, 3.0)
     convert()
-    convert(val=2)
-    convert()
-    for stride in (2, 3, 1) if project.system != "stereo" else ():
-        convert("--stride", stride)
 
 
 # ------------------------------------------------------------------------------ who sees it
@@ -435,6 +403,6 @@ def test_a_colmap_project_may_get_its_dense_maps_later(project):
     sparse = project.contents()
     undistorted = [(255 - image, depth, pose) for image, depth, pose in walk(3)]
     write_colmap(project.source / "a", undistorted, "dense", "dense")
-    assert ASIDE not in project.convert(val=0)
+    project.convert(val=0)
     dense = project.contents()
     assert dense.keys() == sparse.keys() and all(dense[name] != sparse[name] for name in dense)

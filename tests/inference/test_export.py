@@ -29,9 +29,9 @@ from torch import nn
 from videos import make_video
 
 from common import config
-from common.tools import onnx as exporting
 from common.images import read_image, read_video, write_image
 from common.pretrained import ENCODER
+from common.tools import onnx as exporting
 
 EXAMPLES_IMPORT = {"json", "math", "av", "cv2", "numpy", "onnxruntime"}
 MOGE_ENCODER = {"embed_dim": 16, "depth": 1, "num_heads": 2, "img_size": 56}

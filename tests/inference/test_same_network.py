@@ -14,10 +14,9 @@ from repetitions import long_only
 from safetensors.torch import save_file
 from torch import nn
 
-from common.weights import read_tensors, read_weights
 from common import lora
 from common.tools.publish import add_factors, write_factors
-from common.weights import find_weights
+from common.weights import find_weights, read_tensors, read_weights
 
 # Options that `--init` takes from the weights
 INHERITED = {

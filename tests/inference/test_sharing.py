@@ -21,11 +21,9 @@ from runs import ROOT, script
 from safetensors.torch import load_file, save_file
 from systems import NAMES, SYSTEMS, tiny_data
 
+from common import hub, provenance
 from common.tensors import read_metadata
-from common.weights import read_weights
-from common import hub
-from common import provenance
-from common.weights import find_weights
+from common.weights import find_weights, read_weights
 from lbm.weights import IMAGENET
 from stereo.weights import BRANCHES, LOOKUP_KERNEL, PATCH_KERNEL
 

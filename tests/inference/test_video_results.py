@@ -3,6 +3,7 @@
 import csv
 import json
 import math
+import re
 from fractions import Fraction
 from pathlib import Path
 
@@ -84,7 +85,7 @@ def test_moge_uses_a_video_that_is_damaged_after_its_first_frame(tmp_path, capsy
         return {"depth": np.ones(image.shape[:2], np.float32)}
 
     assert write_video(tmp_path, path, infer, lambda image: image, 60, False).startswith("1 frame ")
-    assert "1 of 40 frames could be read" in capsys.readouterr().out
+    assert re.search(r"WARNING: .*a\.mp4.* 1 ", capsys.readouterr().out)
 
 
 @pytest.mark.expensive
