@@ -51,6 +51,7 @@ class UserFile:
         self._module: ModuleType | None = None
         self._built: dict[str, Any] = {}
         self.was_dropped = False
+        self._is_spent = False  # a new build needs the module's generators as they were at first
         self._depth = 0  # of `running`
         _files.add(self)
 
@@ -66,16 +67,24 @@ class UserFile:
 
     def drop(self) -> None:
         """Closes the files and threads of its data sets, unless their own code is running."""
-        if self.handles and not self._depth:
+        if not self.handles or self._depth:
+            return
+        self._built.clear()
+        self.last = None, None
+        gc.collect()
+        if self.handles & _handles():  # else it stays, as items may hold objects of its classes
             self._unload()
-            vars(self).update(self.__getstate__(), was_dropped=True)
             gc.collect()  # a module and its classes refer to each other
+        self.handles = set()
+        self.was_dropped = self._is_spent = True
 
     def module(self) -> ModuleType:
         """Returns the file's module, executing it on first use. Call it inside `running`."""
-        if self._module is None:
+        if self._module is None or self._is_spent:
+            self._unload()
             self._forget_namesakes()
             self._module = self._load()
+            self._is_spent = False
         return self._module
 
     @contextmanager
@@ -135,6 +144,7 @@ class UserFile:
             package, _, name = self._module.__name__.rpartition(".")
             if package in sys.modules and vars(sys.modules[package]).get(name) is self._module:
                 delattr(sys.modules[package], name)
+        self._module = None
 
     def _note_neighbours(self, imported: set[str]) -> None:
         for name in imported:
