@@ -127,7 +127,7 @@ def score(
         if place < drawn:
             pictures[place] = held_out_row(sample, points, visible)
             names[place] = str(name)
-        truth = (sample[key] for key in ("tracks", "visible", "queries"))
+        truth = sample["tracks"], sample["visible"], sample["queries"]
         result = video_metrics(points, visible, *truth, query_mode, sample["known"])
         row = {"video": name, "points": len(sample["queries"])}
         row |= {key: 100 * result[key] for key in REPORTED}

@@ -58,7 +58,7 @@ def evaluate(
     """
     load = lambda name: dataset.load(name, np.random.default_rng(0))
     root = None if is_class(dataset.root) else dataset.root  # a folder may be missing for a moment
-    shown = sorted(spread_over_meshes(islice(dataset.names, limit))[:drawn])
+    shown = sorted(spread_over_meshes(islice(dataset.names or (), limit))[:drawn])
     items = shown if only_drawn else range(len(dataset))[:limit]
     mine = items[dist.rank() :: dist.world_size()]
     rows, skipped = [], []

@@ -271,8 +271,8 @@ def sample_scores(
     def score(out: dict, truth: dict) -> dict:
         scores = pose_scores(out, truth, published)
         if truth["mask"].any():
-            depths = depth_pairs(out, truth["depth"], published)
-            scores |= metrics.depth_errors(*depths, "median", exact=not published)
+            depth, true = depth_pairs(out, truth["depth"], published)
+            scores |= metrics.depth_errors(depth, true, "median", exact=not published)
         return scores
 
     return or_failure(score, out, truth)
