@@ -35,7 +35,7 @@ MEASURES = (Measure("epe", "EPE", "px"), Measure("bp2", "bad-2", "%"))
 Scored = tuple[np.ndarray, np.ndarray, np.ndarray, np.ndarray]  # see `read_scored`
 
 
-def with_further(run: Method, further: dict) -> Method:
+def with_further(run: Callable[..., np.ndarray], further: dict) -> Method:
     """A method that gets these further keys, if it has an argument `further`."""
     return partial(run, further=further) if "further" in signature(run).parameters else run
 
