@@ -162,7 +162,7 @@ def test_a_failed_download_is_one_line_and_the_next_model_is_checked(
     put_moge(with_encoder, "moge-2-vits-normal", *included("moge", "base"))
     verdicts, output = check("--reference", "small", code=1)
     (line,) = errors_in(output)
-    assert line.startswith("error: lbm official: ZhengGuangze/LBM/lbm.pt: ")
+    assert line.startswith("error: lbm official: ZhengGuangze/LBM/lbm.pt ")
     assert line.endswith("retry with internet access, or pass a downloaded file as lbm=FILE")
     assert verdicts == {"moge official": "passed"}
     assert len(output.splitlines()) == 3 and "1 of 2 FAILED" in output

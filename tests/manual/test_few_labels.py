@@ -116,4 +116,5 @@ def test_depth_is_compared_up_to_scale_and_keeps_its_metres(tmp_path):
     assert np.load(tmp_path / "depth" / "a.npy").tolist() == [[1, 2, 3, 0, 0]]
     assert not (tmp_path / "scene.json").exists()
     moge_labels.write_labels(tmp_path, "b", image, out, sure, metric=False)
+    moge_labels.mark_as_relative(tmp_path)
     assert json.loads((tmp_path / "scene.json").read_text()) == {"metric": False}
