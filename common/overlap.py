@@ -29,7 +29,7 @@ from .errors import caught
 from .files import storage
 from .files.disk import id_range, image_id, tell_once, write_whole
 from .files.packed import packed_at
-from .threads import in_threads
+from .scope import in_threads
 
 ImageId = tuple[int, int]  # see `image_id`
 Image = str | Path | ImageId  # a file; for a derived copy, the stored ID of its original

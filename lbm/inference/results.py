@@ -15,7 +15,7 @@ from common.files.disk import blame, exists
 from common.files.images import write_image
 from common.files.outputs import InTheWay, Item, Outputs, content_of, unstaged
 from common.files.video import Mp4Writer
-from common.threads import ahead, in_threads
+from common.scope import ahead, in_threads
 from common.tools.inference import progress
 
 from ..draw import Drawing, colours

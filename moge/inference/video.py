@@ -17,7 +17,7 @@ from common.draw import colorize
 from common.errors import NotFinite, plural
 from common.files.outputs import Stage
 from common.files.video import Frame, Mp4Writer, VideoReader
-from common.threads import ahead, in_threads
+from common.scope import ahead, in_threads
 from common.tools.inference import progress
 
 from ..draw import disparity_limits

@@ -237,7 +237,7 @@ def one_of_each_kind(names) -> list[str]:
 
 def recorded(folder: Path) -> set[str]:
     names = set()
-    for record in folder.rglob(".written/*.json"):
+    for record in folder.rglob(f".written/{24 * '[0-9a-f]'}.json"):
         below = record.parents[1].relative_to(folder)
         names |= {(below / name).as_posix() for name in json.loads(record.read_text())["files"]}
     return names
@@ -671,7 +671,7 @@ def test_a_second_source_with_the_same_names_is_refused(command, start, home, tm
         shutil.copytree(home / "data", source)
         write_clip(source / "clip", 12)
         write_rooms(source / "rooms")
-        for image in source.rglob("*.png") if source.name == "two" else ():
+        for image in source.rglob("*.[pj][np]g") if source.name == "two" else ():
             if re.search("frames|color|rgb", str(image.relative_to(source))):
                 pixels = cv2.imread(str(image), cv2.IMREAD_UNCHANGED)
                 pixels[..., :3] ^= 1

@@ -467,6 +467,8 @@ def test_a_set_of_a_released_version_grows_and_keeps_its_split(system, version, 
     project = Project(system, tmp_path, 0, sources=0)
     project.sources = {name: (number, 0) for number, name in enumerate("bcd")}
     _, before, _ = project.start_training()
+    if (system, version) == ("lbm", "6f70d6e"):  # nothing records its TAP-Vid file
+        project.convert_options += " --overwrite"
     project.put(3, 0, "a")
     if project.vals:  # mvdiff holds out the last object
         project.put(4, 0, "z")

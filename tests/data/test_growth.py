@@ -11,7 +11,7 @@ import pi3_downloads
 import pytest
 import runs
 
-from common.files import calibration as parser
+from common.files import cameras as parser
 from common.files import cameras, images, storage
 from common.images import read_image
 from moge import eval as moge_eval
