@@ -322,7 +322,8 @@ def converting(system: str, home: Path, is_grown: bool = False) -> Trial:
         command()
         write_source(system, home / "in/c", frames)
         age(home / "in/c")
-    return Trial(home, [home / "out", home / "cache"], command, partial(files_in, home / "out"))
+    result = partial(files_in, home / "out", ".set_aside/")  # which may keep a disturbed result
+    return Trial(home, [home / "out", home / "cache"], command, result)
 
 
 @slow
@@ -336,9 +337,7 @@ def test_converting(system, state, home):
 @pytest.mark.usefixtures("project")
 @pytest.mark.parametrize("system", [pytest.param(it, marks=[slow] * (it != "moge")) for it in ALL])
 def test_converting_after_a_long_outage_of_one_file(system, home):
-    """What the first command has written without that file may be kept as a backup."""
     trial = converting(system, home)
-    trial.result = partial(files_in, home / "out", ".set_aside/")
     files = {path.parent: path for path in sorted((home / "in/b").rglob("*.*"))}
     if system == "moge":  # it reads no poses
         del files[home / "in/b/pose"]

@@ -6,7 +6,6 @@ transformers 4.31.
 """
 
 import json
-import os
 import shutil
 from importlib import import_module
 from pathlib import Path
@@ -329,7 +328,8 @@ def test_folders_of_mvdiff_that_earlier_versions_wrote_are_mended(train, tmp_pat
     shutil.rmtree(out / ".written")
     index = read_json(out / "model_index.json") | {"unet": ["mvdiffusion", UNET_CLASS[1]]}
     (out / "model_index.json").write_text(json.dumps(index))
-    convert("mvdiff", old, out)  # still known as its own
+    assert "--overwrite" in convert("mvdiff", old, out, code=2)  # as it has no record
+    convert("mvdiff", old, out, "--overwrite")
     assert_official_pipeline(out)
 
 
@@ -545,30 +545,24 @@ def assert_from_pi3(source, folder: Path, *words) -> ModelCard:
 
 
 @pytest.mark.expensive
-def test_a_run_that_stored_only_names_is_traced_while_they_last(official, train, tmp_path):
+def test_a_run_that_stored_only_names_has_an_unknown_licence(official, train, tmp_path):
     first = train("pi3", "first", init="official")
     second = train("pi3", "second", init=first)
-    for number, (run, init) in enumerate({first: "official", second: first}.items()):
+    for run, init in {first: "official", second: first}.items():
         record = {"weights": {"init": (str(init), "digest")}}  # as version 0.11 wrote them
         torch.save({"record": record}, run / "checkpoint/00000001_optimizer.pt")
         file = find_weights(run)
         content = torch.load(file, weights_only=True)
         content.pop("provenance", None)
         torch.save(content, file)
-        os.utime(file, (1000 + number, 1000 + number))
-    assert_from_pi3(second, tmp_path)
-    os.utime(find_weights(first))  # replaced since
-    assert shared("pi3", second, tmp_path / "out").data.license == "unknown"
-    shutil.rmtree(first)
-    assert shared("pi3", second, tmp_path / "out").data.license == "unknown"
+    card = shared("pi3", second, tmp_path / "out")
+    assert card.data.license == "unknown" and str(tmp_path) not in card.content
 
 
 @pytest.mark.expensive
-def test_a_run_of_plain_is_traced(tmp_path):
+def test_weights_without_stored_origins_have_an_unknown_licence(tmp_path):
     weights, about = read_weights(ROOT / "pi3/small.safetensors")
     content = {"model": weights, "config": about["config"]}
-    torch.save(content | {"recipe": {"init": "yyfz233/Pi3"}}, tmp_path / "model.pt")
-    assert_from_pi3(tmp_path / "model.pt", tmp_path)
     torch.save(content | {"recipe": {"init": "alice/gone"}}, tmp_path / "model.pt")
     card = shared("pi3", tmp_path / "model.pt", tmp_path / "out")
     assert card.data.license == "unknown" and "alice" not in card.content
