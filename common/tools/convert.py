@@ -90,7 +90,11 @@ class Source:
         if self.earlier is None:
             return False
         before, now = self.earlier.images, self.entry.images
-        return not before or (before != now and bool(Counter(before) - Counter(now)))
+        if before == now:
+            return not before
+        earlier = {key: _image_id(self.earlier, key) for key in self.images}  # also right views
+        is_replaced = any(earlier[key] not in (None, self.image_id(key)) for key in earlier)
+        return not before or is_replaced or bool(Counter(before) - Counter(now))
 
     def image_id(self, key: str) -> int | None:
         """Returns a content ID of the image `key`, equal for all its copies; None if missing."""
