@@ -222,7 +222,7 @@ def test_unchanged_weights_get_a_warning_and_scores_their_units(step, tmp_path):
     text = ModelCard.load(tmp_path / "out/README.md").text
     assert ("initial weights, unchanged" in text) == (step == 0)
     assert "| depth AbsRel (%) ↓ | 56.22 | 56.22 |" in text
-    assert "| pose AUC@30 (%) ↑ | 3.148 | 3.148 |" in text and "| `mine` | 2 | 2 |" in text
+    assert "| pose AUC@30 (%) ↑ | 3.148 | 3.148 |" in text and "| mine | 2 | 2 |" in text
 
 
 def test_lbm_names_what_the_official_demos_do_otherwise(tmp_path):
