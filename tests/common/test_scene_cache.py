@@ -3,6 +3,7 @@
 import os
 import shutil
 import tempfile
+import time
 from pathlib import Path
 
 import forks
@@ -150,8 +151,11 @@ def test_a_run_waits_for_another_that_generates(tmp_path, cache, monkeypatch):
         if not others:
             words = [tmp_path / "find.py", tmp_path / "b"]
             others.append(forks.start(*words, output=tmp_path / "out", PYTHONPATH=str(runs.ROOT)))
-            while "waiting for another run" not in others[0].output():
+            deadline = time.monotonic() + 60
+            while "Generating replay scenes" not in others[0].output():
+                assert time.monotonic() < deadline, others[0].output()
                 assert others[0].running(wait=0.05), others[0].output()
+            assert others[0].running(wait=1), others[0].output()
         write(folder, view)
 
     monkeypatch.setattr(moge, "write_instance", after_the_other_has_begun)

@@ -15,7 +15,7 @@ import trivial
 from runs import ROOT
 
 import common
-from common import source
+from common import scope, source
 from common.user_data import UserSet
 
 DATA = """
@@ -44,6 +44,13 @@ def train(tmp_path, monkeypatch):
         return [line for line in outcome.output.splitlines() if line.startswith("code ")]
 
     return command
+
+
+@pytest.fixture
+def files_stay_open():
+    """A user's file counts while the command that has opened it runs."""
+    with scope.running(scope.Command(print)):
+        yield
 
 
 def edit(weight: int, name: str = "loss.py") -> None:
@@ -100,6 +107,7 @@ def test_the_commit_is_named_and_whether_it_was_modified(tmp_path, monkeypatch):
 
 
 @pytest.mark.expensive
+@pytest.mark.usefixtures("files_stay_open")
 def test_the_folder_common_and_the_data_files_are_kept_and_nothing_else(train):
     for name in ("mine/.venv/a.py", "mine/data/scene/b.py", "mine/weights.pt", "other.py"):
         Path(name).parent.mkdir(parents=True, exist_ok=True)
@@ -138,6 +146,7 @@ def test_only_the_files_that_run_are_in_use():
 
 
 @pytest.mark.expensive
+@pytest.mark.usefixtures("files_stay_open")
 def test_ignored_data_files_are_left_out_and_private_ones_stay_private(train):
     subprocess.run(["git", "init", "-q"], check=True)
     Path(".gitignore").write_text("labels.py\nmine/\n")

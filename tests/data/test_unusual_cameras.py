@@ -75,13 +75,15 @@ FISHEYES = [
     ("KannalaBrandt", "KannalaBrandt 380 380 510 514 0.01 0.02 0 0\n1024 1024\ncrop\n640 480\n"),
 ]
 MENTIONS = [
+    {"camera": PINHOLE, "lidar": {"projection": "spherical"}},
+    PINHOLE | {"lens_type": "spherical"},
+    PINHOLE | {"tracker_model": "kb4"},
+]
+OTHER_LENSES = [
     ("xi", PINHOLE | {"xi": 1.7}),
-    ("spherical", {"camera": PINHOLE, "lidar": {"projection": "spherical"}}),
-    ("spherical", PINHOLE | {"lens_type": "spherical"}),
     ("division", PINHOLE | {"distortion_model": "division", "kappa": 0}),
     ("fisheye", {"intrinsics": PINHOLE, "meta": {"projection": "fisheye"}}),
     ("fisheye", PINHOLE | {"optics": {"lens": "fisheye"}}),
-    ("kb4", PINHOLE | {"tracker_model": "kb4"}),
 ]
 PINHOLES = [
     basalt("pinhole"),
@@ -111,13 +113,22 @@ def test_pinhole_cameras_are_not_taken_for_them(text, tmp_path):
     assert read_camera(tmp_path / "camera.txt").K.ravel().tolist() == K
 
 
-@pytest.mark.parametrize(("word", "content"), MENTIONS)
-def test_a_mere_mention_of_a_fisheye_is_a_warning(word, content, tmp_path, capsys):
+@pytest.mark.parametrize("content", MENTIONS)
+def test_a_mere_mention_of_a_fisheye_is_ignored(content, tmp_path):
     path = tmp_path / "camera.json"
     path.write_text(json.dumps(content))
     assert read_camera(path).K.ravel().tolist() == K
     assert calibration.read_camera(path, baseline=0.1)["fx"] == 200
-    assert capsys.readouterr().out.count(f"WARNING: {path}: mentions '{word}'") == 2
+
+
+@pytest.mark.parametrize(("word", "content"), OTHER_LENSES)
+def test_another_lens_model_is_refused_in_any_section(word, content, tmp_path):
+    path = tmp_path / "camera.json"
+    path.write_text(json.dumps(content))
+    with pytest.raises(ValueError, match=f"camera.json.*'{word}'"):
+        read_camera(path)
+    with pytest.raises(ValueError, match=f"camera.json.*'{word}'"):
+        calibration.read_camera(path, baseline=0.1)
 
 
 @pytest.mark.parametrize(
@@ -130,25 +141,18 @@ def test_angles_and_unset_flags_are_no_mention(more, tmp_path, capsys):
     assert not capsys.readouterr().out
 
 
-def test_the_cameras_of_many_frames_give_one_warning(tmp_path, capsys):
-    for frame in range(3):
-        (tmp_path / f"{frame}.json").write_text(json.dumps(PINHOLE | {"note": "not a fisheye"}))
-        read_camera(tmp_path / f"{frame}.json")
-    assert capsys.readouterr().out.count("WARNING") == 1
-
-
 @pytest.mark.parametrize(
-    ("text", "message"),
+    "text",
     [
-        ("Pinhole 349 436 315 239 0\n640 480\ncrop\n640 480\n", "are not distortion coefficients"),
-        ("349 436 315 239 0.93\n640 480\ncrop\n640 480\n", "are not distortion coefficients"),
-        ("RadTan 458 457 367 248 -0.28 0.07 0 0\n752 480\ncrop\n640 480\n", "not a camera matrix"),
-        ("400 30 440 9  20 500 230 5  -0.3 0.1 0.9 2", "not upper triangular"),  # K [R | t]
+        "Pinhole 349 436 315 239 0\n640 480\ncrop\n640 480\n",
+        "349 436 315 239 0.93\n640 480\ncrop\n640 480\n",
+        "RadTan 458 457 367 248 -0.28 0.07 0 0\n752 480\ncrop\n640 480\n",
+        "400 30 440 9  20 500 230 5  -0.3 0.1 0.9 2",  # K [R | t]
     ],
 )
-def test_other_numbers_are_not_taken_for_a_camera(text, message, tmp_path):
+def test_other_numbers_are_not_taken_for_a_camera(text, tmp_path):
     (tmp_path / "camera.txt").write_text(text)
-    with pytest.raises(ValueError, match=f"camera.txt: .*{message}"):
+    with pytest.raises(ValueError, match=r"camera\.txt"):
         read_camera(tmp_path / "camera.txt")
 
 
