@@ -45,6 +45,7 @@ UNCLEAR = {
     "two comments": "# x,y,frame\n# y,frame,x\n40,0,60.5\n70,2,30\n",
     "two decimal marks": "frame;x;y\n0;60,5;40\n2;30.5;70\n",
     "thousands": 'frame,x,y\n0,"1,320",40\n2,30,70\n',
+    "a dot for thousands": "frame;x;y\n0;100,5;80\n3;1.200;40\n",
     "thousands and decimals": "frame;x;y\n0;1.320,5;40\n2;30;70\n",
 }
 

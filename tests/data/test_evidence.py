@@ -170,8 +170,7 @@ def test_a_projection_matrix_with_the_other_sign_is_named(tmp_path):
 POINTS = {
     "a spreadsheet": "Points of clip 3,,\n,,\nframe , x , y\n 0 , 100.5 , 80 \n 3 , 1200 , 40\n,,",
     "a title alone": "Points of clip 3,,\n0,100.5,80\n3,1200,40\n",
-    "dots for thousands": "frame;x;y\n0;100,5;80,0\n3;1.200,0;40,0\n",
-    "without decimals": "frame;x;y\n0;100,5;80\n3;1.200;40\n",
+    "decimal commas": "frame;x;y\n0;100,5;80,0\n3;1200,0;40,0\n",
     "synonyms": "id,row,column,frame_index\n7,80,100.5,0\n8,40,1200,3\n",
     "a frame and a time": "time,frame,x,y\n0.0,0,100.5,80\n0.12,3,1200,40\n",
     "a comment of three words": "# my own points\n0 100.5 80\n3 1200 40\n",
@@ -185,17 +184,10 @@ def test_points_are_read_by_their_titles(kind, tmp_path):
     assert found.tolist() == [[0, 100.5, 80], [3, 1200, 40]]
 
 
-@pytest.mark.parametrize(
-    ("header", "message"),
-    [
-        ("index,axis-0,axis-1,axis-2", r"no column frame: .* \(index, axis0, axis1, axis2\)"),
-        ("id,x,y,score", "no column frame"),
-        ("frame,x,y,x", r"columns 2 \(x\) and 4 \(x\) have the same meaning"),
-    ],
-)
-def test_no_column_is_read_by_its_position_under_a_header(header, message, tmp_path):
+@pytest.mark.parametrize("header", ["index,axis-0,axis-1,axis-2", "id,x,y,score", "frame,x,y,x"])
+def test_no_column_is_read_by_its_position_under_a_header(header, tmp_path):
     (tmp_path / "points.csv").write_text(f"{header}\n0,0,80.5,300.5\n1,0,150,200\n")
-    with pytest.raises(ValueError, match=message):
+    with pytest.raises(ValueError, match=rf"points\.csv.*{header}"):
         tables.read_table(tmp_path / "points.csv", 3, ("frame", "x", "y"))
 
 
