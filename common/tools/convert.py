@@ -206,7 +206,7 @@ class Sources:
         counts = Counter(source.given for source in self.all)
         if twice := [name for name, count in counts.items() if count > 1]:
             raise ValueError(f"{root}: two sources are named {twice[0]}: rename one")
-        by_name = dict(self.entries)
+        by_name = {it.given: it for it in self.entries.values()} | self.entries
         here = [it for it in self.entries.values() if it.root == root and it.given]
         by_name |= {it.given: it for it in sorted(here, key=lambda it: it.name == it.given)}
         for source in progress_bar(self.all, "comparing sources", unit="source", delay=1):
@@ -251,7 +251,13 @@ class Sources:
                 continue
             shared = Counter(name for it in set(source.entry.images) for name in owners.get(it, ()))
             for name, count in shared.items():
-                if 2 * count > min(len(set(it.images)) for it in (self.absent[name], source.entry)):
+                other = self.absent[name]
+                keys = [
+                    key for key in source.images if _image_id(other, key)
+                ]  # --stride may differ
+                same = sum(source.image_id(key) == _image_id(other, key) for key in keys)
+                fewest = min(len(set(it.images)) for it in (other, source.entry))
+                if 2 * count > fewest or (same > 1 and 2 * same > len(keys)):
                     fault = f"{source.path} has the images of {name} in {self.outputs.folder}"
                     raise InTheWay(f"{fault}: restore that name, or convert into a new folder")
 

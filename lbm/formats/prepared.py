@@ -48,6 +48,15 @@ def is_current(folder: Path, originals: Sequence[Path]) -> bool:
     return all(_is_unchanged(path, state.get(_key(folder, path))) for path in originals)
 
 
+def may_be_written_by_hand(copy: Path) -> bool:
+    """Whether NAME.npz is not known to be a copy, and no older than the NAME.npy beside it."""
+    if storage.is_file(copy.parent / MADE_FROM):
+        return False
+    if packed_at(copy.parent)[0]:  # which has no times
+        return True
+    return copy.stat().st_mtime_ns >= copy.with_suffix(".npy").stat().st_mtime_ns
+
+
 def _key(folder: Path, path: Path) -> str:
     return "/".join(path.parts[len(folder.parts) :])
 

@@ -39,6 +39,8 @@ def prepare(
     names = list(list_sequences(root))
     root, out = Path(root), Path(out or root)
     in_place = os.path.realpath(root) == os.path.realpath(out)
+    if in_place and packed_at(root)[0]:
+        raise ValueError(f"{root} is a pack, which cannot be changed: pass --out")
     inputs = (root / name for name in names)
     if in_place:
         inputs = (root / name / it for name in names for it in (f"{name}.npy", "frames"))

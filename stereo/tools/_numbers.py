@@ -32,11 +32,13 @@ def open_sources(pairs: Sequence[Pair], root: Path | None, outputs: Outputs, val
     root = root or Path(os.path.commonpath({os.path.dirname(pair.left) for pair in pairs}))
     given = [_source_of(pair) for pair in pairs]
     stored = {name: side for name, (side, _) in places.items()}
-    if outputs.overwrite:  # the others leave the set, whatever images they have
-        stored = {it.given: stored[it.given] for it in given if it.given in stored}
+    if outputs.overwrite:  # the others leave the set. No held-out pair may return for training
+        names = {source.given for source in given}
+        stored = {name: side for name, side in stored.items() if name in names or side == VAL}
     sources = Sources(outputs, root, given, stored)
     is_known = any(source.name in stored for source in given)
-    if stored and (not is_known or sources.foreign().intersection(stored)):
+    is_other = not is_known or sources.foreign().intersection(stored)
+    if stored and is_other and not outputs.overwrite:
         raise InTheWay(
             f"{outputs.folder} was made from other pairs than those in {root}: {_REMEDY}"
         )

@@ -1,5 +1,7 @@
 """The calibration files of real cameras, tools and public data sets."""
 
+import json
+
 import numpy as np
 import pytest
 from calibrations import PINHOLE, SINGLE, STEREO, K
@@ -47,3 +49,29 @@ def test_absurd_nesting_is_refused_by_name(text, tmp_path):
     (tmp_path / "camera.txt").write_text(text)
     with pytest.raises(ValueError, match=r"camera\.txt"):
         read_camera(tmp_path / "camera.txt")
+
+
+@pytest.mark.parametrize(
+    "more",
+    [
+        {"distortion_model": "distortion.none"},
+        {"std_distortion": [0.01, 0.02, 0.001, 0.001]},
+        {"distortion_error": [0.01, 0.02, 0.001, 0.001]},
+    ],
+    ids=str,
+)
+def test_a_pinhole_gets_no_distortion_from_other_keys(more, tmp_path):
+    (tmp_path / "camera.json").write_text(json.dumps(PINHOLE | more))
+    assert not np.any(read_camera(tmp_path / "camera.json").distortion)
+
+
+def test_colmaps_cameras_are_not_read_as_bare_numbers(tmp_path):
+    (tmp_path / "cameras.txt").write_text("1 SIMPLE_PINHOLE 640 480 500 320 240\n")
+    with pytest.raises(ValueError, match=r"cameras\.txt"):
+        read_camera(tmp_path / "cameras.txt")
+
+
+def test_ros_may_report_a_lost_message_first(tmp_path):
+    lost = "A message was lost!!!\n\ttotal count change:1\n\ttotal count: 1---\n"
+    (tmp_path / "camera.txt").write_text(lost + SINGLE["ROS message"][0])
+    assert read_camera(tmp_path / "camera.txt").K.ravel().tolist() == K

@@ -10,6 +10,7 @@ from pi3.tools.captures import TRAJECTORY
 
 POINTS = [[0, 60.5, 40], [2, 30, 70]]
 SILENT = {
+    "a note in one row": "0,60.5,40,tip of the nose\n2,30,70\n",
     "empty last column": "point,frame,x,y,comment\n7,0,60.5,40,\n8,2,30,70,\n",
     "two empty columns": "y;x;frame;note;by\n40;60,5;0;;\n70;30;2;;\n",
     "last cells left out": "point,frame,x,y,comment\n7,0,60.5,40\n8,2,30,70\n",

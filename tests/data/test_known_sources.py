@@ -141,6 +141,28 @@ def test_a_renamed_source_is_refused_until_it_has_its_name_again(project):
     assert "WARNING" not in project.convert() and project.samples() == before
 
 
+@pytest.mark.parametrize("system", one_of(["moge", "pi3"], "moge"))
+def test_a_renamed_source_is_refused_with_another_stride_too(project, monkeypatch):
+    project.add("a", "b", count=19)
+    options = OPTIONS.get(project.system, [])
+    monkeypatch.setitem(OPTIONS, project.system, [*options, "--stride", 2])
+    project.convert()
+    (project.source / "b").rename(project.source / "c")
+    monkeypatch.setitem(OPTIONS, project.system, [*options, "--stride", 3])
+    with pytest.raises(InTheWay, match=r"in.c\b.* b\b"):
+        project.convert()
+
+
+@pytest.mark.parametrize("system", ["stereo"])
+def test_overwrite_does_not_train_on_renamed_held_out_pairs(project, monkeypatch):
+    project.add("b", "c", "d")
+    project.convert()
+    (project.source / "d").rename(project.source / "a")
+    monkeypatch.setitem(OPTIONS, "stereo", [*OPTIONS.get("stereo", []), "--overwrite"])
+    with pytest.raises(InTheWay, match=r"in.a\b.* d\b"):
+        project.convert()
+
+
 @pytest.mark.parametrize("system", one_of(["lbm", "moge", "pi3"], "pi3"))
 def test_overwrite_does_not_train_on_a_held_out_source_under_another_name(project, monkeypatch):
     project.add("a", "b")

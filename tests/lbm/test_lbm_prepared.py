@@ -92,3 +92,20 @@ def test_copies_elsewhere_follow_a_moved_set_but_not_another_one(tmp_path):
     with pytest.raises(InTheWay, match="other"):
         tool.prepare(write(tmp_path / "other", 12).parent, out)
     assert tool.prepare(moved, out, quality=95) == [] and read(out / "a") == (10, 10)
+
+
+def test_a_users_npz_is_not_passed_over_for_an_older_npy(tmp_path):
+    folder = write(tmp_path, 10)
+    coords, hidden, known = load_tracks(folder)
+    np.savez(folder / "a.npz", coords=coords, visibility=hidden, known=known)
+    assert read(folder) == (10, 10)
+    np.savez(folder / "a.npz", coords=coords + 2, visibility=hidden, known=known)
+    with pytest.raises(ValueError, match=r"a\.npz.*a\.npy"):
+        load_tracks(folder)
+
+
+def test_a_pack_is_prepared_only_into_another_folder(tmp_path):
+    call(tool.main, "pack", write(tmp_path / "set", 10).parent, tmp_path / "pack")
+    with pytest.raises(ValueError, match="--out"):
+        tool.prepare(tmp_path / "pack")
+    assert tool.prepare(tmp_path / "pack", tmp_path / "out") == []
