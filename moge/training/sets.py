@@ -8,23 +8,23 @@ import torch
 from torch import nn
 
 from common import config, data, dist
+from common.draw import Sheet
 from common.log import Logger
-from common.scoring.pictures import Sheet
-from common.scoring.results import Measure
-from common.sets.opened import RunData
-from common.sets.user_set import is_class
+from common.run_data import RunData
+from common.scores import Measure
+from common.user_data import is_class
 from common.validation import Validation
 from common.workspace import Workspace
 
 from ..baselines import constant_plane
 from ..dataset import open_data, training_data
 from ..draw import ERROR_LIMIT, draw_predictions, draw_truth
-from ..eval import KEYS, MEASURES, PUBLISHED, instances_of, open_held_out, predictor, validate
-from ..eval import with_held_out
 from ..formats.extra_inputs import warn_of_unlisted
 from ..loss import check_table
 from ..model import MoGe
 from .preserve import has_output
+from .validation import KEYS, MEASURES, PUBLISHED, instances_of, open_held_out, predictor, validate
+from .validation import with_held_out
 
 _SHEET = Sheet(["image", "ground truth", "depth", "error"], error_limit=ERROR_LIMIT)
 _OUTPUT_OF = {"depth_metric.rel": "metric_scale", "normal.mae": "normal"}  # that a measure needs

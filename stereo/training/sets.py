@@ -7,11 +7,10 @@ import torch
 from torch import nn
 
 from common import data, dist
-from common.draw import sample_sheet
+from common.draw import Sheet, sample_sheet
 from common.log import Logger
-from common.options.values import Options
-from common.scoring.pictures import Sheet
-from common.sets.opened import RunData
+from common.options import Options
+from common.run_data import RunData
 from common.validation import Validation
 from common.workspace import Workspace
 
@@ -19,12 +18,12 @@ from ..baselines import sgbm
 from ..dataset import StereoDataset, StereoSet, open_data, open_held_out, training_data
 from ..dataset import with_held_out
 from ..draw import ERROR_LIMIT, points_of, write_sample
-from ..eval import MEASURES, validate, with_further
 from ..formats.disparity_range import limit_of, range_warning
 from ..inference.network import Method, predictor
 from ..loss import check_losses
 from ..nets.inputs import further_inputs
 from ..readers import further_keys
+from .validation import MEASURES, validate, with_further
 
 _SHEET = Sheet(["left", "ground truth", "disparity", "error"], error_limit=ERROR_LIMIT)
 _UNUSED = 2**40  # a position of the data that no step of the training reaches

@@ -2,15 +2,14 @@
 
 import re
 import threading
-from unittest import mock
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 import runs
 
-from common import dist
-from common.runtime import bars, watch
-from common.runtime.bars import progress_bar
+from common import bars, dist, watch
+from common.bars import progress_bar
 
 
 def test_a_short_job_leaves_nothing_in_a_log(capsys):

@@ -111,10 +111,9 @@ def test_one_focal_length_serves_both_axes(write):
 
 
 @both_readers
-def test_unknown_names_in_a_plausible_order_give_a_warning(read, write, capsys):
-    assert read(write(named("alpha beta mid_u mid_v"))) == PINHOLE
-    output = capsys.readouterr().out
-    assert "WARNING" in output and "alpha" in output
+def test_unknown_names_are_refused_in_a_plausible_order_too(read, write):
+    with pytest.raises(ValueError, match="alpha"):
+        read(write(named("alpha beta mid_u mid_v")))
 
 
 @both_readers
@@ -323,7 +322,7 @@ POINTS = ("frame", "x", "y")
     ("text", "names"),
     [
         ("# frame, y (px), x (px)\n0, 2, 1", POINTS),
-        ("# x and y per frame\n0 1 2", POINTS),
+        ("# per frame: x and y\n0 1 2", POINTS),
         ("# time (s) x y z qw qx qy qz\n0 1 2 3 7 4 5 6", TRAJECTORY),
         ("# ts (s) x y z qx qy qz qw\n0 1 2 3 4 5 6 7", TRAJECTORY),
         ("# time (s) x y z rx ry rz rw\n0 1 2 3 4 5 6 7", TRAJECTORY),
@@ -334,7 +333,7 @@ def test_a_comment_above_a_table(text, names, write):
 
 
 def test_a_header_in_another_order_that_does_not_fit_is_refused(write):
-    with pytest.raises(ValueError, match="4 names for 3 columns"):
+    with pytest.raises(ValueError, match="frame number y x"):
         read_table(write("# frame number y x\n0 2 1\n"), 3, POINTS)
 
 

@@ -15,10 +15,8 @@ import trivial
 from runs import ROOT
 
 import common
-from common import source
-from common.sets import user_code
-from common.sets.user_set import UserSet
-from common.training import launch_log
+from common import scope, source
+from common.user_data import UserSet
 
 DATA = """
 import labels
@@ -32,7 +30,6 @@ class Set:
 def train(tmp_path, monkeypatch):
     """Runs a command of trivial.py, whose folder is `mine` with a loss.py: 8 steps."""
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(user_code, "_files", {})
     Path("mine/nets").mkdir(parents=True)
     shutil.copy(ROOT / "lbm" / "__init__.py", "mine")
     for name in ("loss.py", "nets/head.py"):
@@ -47,6 +44,13 @@ def train(tmp_path, monkeypatch):
         return [line for line in outcome.output.splitlines() if line.startswith("code ")]
 
     return command
+
+
+@pytest.fixture
+def files_stay_open():
+    """A user's file counts while the command that has opened it runs."""
+    with scope.running(scope.Command(print)):
+        yield
 
 
 def edit(weight: int, name: str = "loss.py") -> None:
@@ -83,7 +87,7 @@ def test_each_launch_begins_with_its_versions_and_command(train, monkeypatch):
 
 def test_the_commit_is_named_and_whether_it_was_modified(tmp_path, monkeypatch):
     monkeypatch.setenv("GIT_CEILING_DIRECTORIES", str(tmp_path.parent))
-    commit_of = launch_log._commit
+    commit_of = source._commit
     name = ["-c", "user.name=a", "-c", "user.email=a@example.com"]
     git = lambda *words: subprocess.check_output(["git", *name, *words], cwd=tmp_path, text=True)
     assert commit_of(tmp_path) == "no git commit"
@@ -103,6 +107,7 @@ def test_the_commit_is_named_and_whether_it_was_modified(tmp_path, monkeypatch):
 
 
 @pytest.mark.expensive
+@pytest.mark.usefixtures("files_stay_open")
 def test_the_folder_common_and_the_data_files_are_kept_and_nothing_else(train):
     for name in ("mine/.venv/a.py", "mine/data/scene/b.py", "mine/weights.pt", "other.py"):
         Path(name).parent.mkdir(parents=True, exist_ok=True)
@@ -141,6 +146,7 @@ def test_only_the_files_that_run_are_in_use():
 
 
 @pytest.mark.expensive
+@pytest.mark.usefixtures("files_stay_open")
 def test_ignored_data_files_are_left_out_and_private_ones_stay_private(train):
     subprocess.run(["git", "init", "-q"], check=True)
     Path(".gitignore").write_text("labels.py\nmine/\n")

@@ -19,6 +19,7 @@ import cv2
 import numpy as np
 import pytest
 from PIL import Image
+from repetitions import all_but, one_of
 from scipy import special, stats
 
 import lbm.train
@@ -27,7 +28,7 @@ import mvdiff.train
 import pi3.train
 import stereo.train
 from common import data
-from common.sets import rgbd
+from common.rgbd.frames import Frame, Reader
 from lbm import augment as lbm_augment
 from lbm import dataset as lbm_dataset
 from moge import augment as moge_augment
@@ -39,7 +40,6 @@ from pi3 import dataset as pi3_dataset
 from pi3.formats import public, sampling
 from pi3.formats.folder import RGBDFolder
 from pi3.training.pi3x_conditions import with_conditions
-from repetitions import all_but, one_of
 from stereo import augment as stereo_augment
 from stereo import dataset as stereo_dataset
 from stereo.readers import Pair
@@ -900,8 +900,8 @@ def pi3_samples(watch, file="default.yaml", only: str | None = None):
     intrinsics = np.float32([[20, 0, 14], [0, 20, 14], [0, 0, 1]])
     depth = np.ones((28, 28), np.float32)
     image = np.zeros((28, 28, 3), np.uint8)
-    frame = rgbd.Frame(image, depth, intrinsics, np.eye(4), foreground=np.tri(28, dtype=bool))
-    watch.replace(rgbd.Reader, "__init__", open_blank)
+    frame = Frame(image, depth, intrinsics, np.eye(4), foreground=np.tri(28, dtype=bool))
+    watch.replace(Reader, "__init__", open_blank)
     watch.replace(sampling.Reader, "numbers", lambda reader, item: range(FRAMES))
     watch.replace(sampling.Reader, "read", lambda reader, item, number: frame)
     watch.replace(sampling.Reader, "in_metres", lambda reader, item: True)

@@ -20,7 +20,8 @@ from repetitions import one_of
 from scipy.spatial.transform import Rotation
 
 from common.files import storage
-from common.sets import folders, hypersim
+from common.rgbd import frames, hypersim
+from common.tools import commands
 from moge.readers import read_instance
 from pi3.dataset import Mixture
 from pi3.formats import agreement
@@ -178,7 +179,7 @@ def test_a_frame_has_the_pose_of_its_number(root):
 def test_a_packed_copy_reads_the_same(root, tmp_path):
     write_scene(root, A, LENSES["skewed"])
     write_scene(root, B, split="val")
-    storage.pack(root, tmp_path / "packed")
+    commands.pack(root, tmp_path / "packed")
     expected = find_reader(root).read(0, 1)
     shutil.rmtree(root)
     reader = find_reader(tmp_path / "packed")
@@ -190,7 +191,7 @@ def test_a_packed_copy_reads_the_same(root, tmp_path):
 @expensive
 def test_moge_converts_a_packed_copy(root, tmp_path):
     write_scene(tmp_path / "download")
-    storage.pack(tmp_path / "download", root)
+    commands.pack(tmp_path / "download", root)
     convert(root)
     image = (tmp_path / "out" / converted(root)[0] / "image.jpg").read_bytes()
     assert image == (tmp_path / "download" / A / image_file(0)).read_bytes()
@@ -267,7 +268,7 @@ def test_a_folder_of_another_user_does_not_stop_the_detection(root, monkeypatch)
     def list_pairs(folder):
         if folder.name == "private":
             raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), str(folder))
-        return folders.list_pairs(folder)
+        return frames.list_pairs(folder)
 
     write_scene(root)
     (root / "private").mkdir()

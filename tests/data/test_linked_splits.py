@@ -6,8 +6,7 @@ import shutil
 
 import pytest
 from test_known_sources import ALL
-from test_links import LISTING, age, link, pack_and_delete, packed, tool, trained
-from test_links import write_scenes
+from test_links import LISTING, age, link, pack_and_delete, packed, tool, trained, write_scenes
 
 from common.files import index
 from common.files.disk import tell_once
@@ -20,6 +19,12 @@ SHARED = {
     "val is train": (BOTH | {"val": "train"}, ["a", "b"]),
     "test is the pool": (BOTH | {"test": "pool"}, ["a", "b"]),
 }
+
+
+@pytest.fixture(autouse=True)
+def every_listing_is_slow(monkeypatch):
+    """So that it is stored, as that of a large set is."""
+    monkeypatch.setattr(index, "SLOW", 0)
 
 
 def write_pool(system, home, links):

@@ -1,4 +1,4 @@
-"""The record of a run's data sets, common/sets/opened.py, in all five trainers."""
+"""The record of a run's data sets, common/run_data.py, in all five trainers."""
 
 import pkgutil
 import shutil
@@ -9,7 +9,7 @@ from repetitions import one_of
 from runs import ROOT, script
 from systems import NAMES, SYSTEMS, tiny_data
 
-from common.sets.opened import RunData
+from common.run_data import RunData
 
 pytestmark = pytest.mark.expensive
 
@@ -46,7 +46,7 @@ def test_each_set_is_opened_once(name, tmp_path, tmp_path_factory, monkeypatch):
 
     monkeypatch.setattr(target, counting)
     monkeypatch.setattr(RunData, "names", as_on_two_ranks)
-    monkeypatch.setattr("pi3.eval.REFERENCE", 1)
+    monkeypatch.setattr("pi3.training.validation.REFERENCE", 1)
     options = {"data.replay": 0.5, "val.first": "true", "max_steps": 1, "workers": 0}
     script(*system.words(data, tmp_path / "run", system.one, system.validate, roots, options))
     assert [counts[str(root)] for root in roots.values()] == [1, 1]

@@ -9,9 +9,8 @@ import torch
 from systems import SYSTEMS, tiny_data
 from runs import run, script
 
-from common import dist
-from common.export import OnnxFile
-from common.runtime import gpu
+from common import dist, gpu
+from common.tools.onnx import OnnxFile
 
 CPU, CUDA = "CPUExecutionProvider", "CUDAExecutionProvider"
 

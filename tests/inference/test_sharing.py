@@ -6,7 +6,6 @@ transformers 4.31.
 """
 
 import json
-import os
 import shutil
 from importlib import import_module
 from pathlib import Path
@@ -21,10 +20,9 @@ from runs import ROOT, script
 from safetensors.torch import load_file, save_file
 from systems import NAMES, SYSTEMS, tiny_data
 
-from common.files.mapped import read_metadata
-from common.weights import read_weights
-from common.zoo import hub, licences
-from common.zoo.find import find_weights
+from common import hub, provenance
+from common.tensors import read_metadata
+from common.weights import find_weights, read_weights
 from lbm.weights import IMAGENET
 from stereo.weights import BRANCHES, LOOKUP_KERNEL, PATCH_KERNEL
 
@@ -224,7 +222,7 @@ def test_unchanged_weights_get_a_warning_and_scores_their_units(step, tmp_path):
     text = ModelCard.load(tmp_path / "out/README.md").text
     assert ("initial weights, unchanged" in text) == (step == 0)
     assert "| depth AbsRel (%) ↓ | 56.22 | 56.22 |" in text
-    assert "| pose AUC@30 (%) ↑ | 3.148 | 3.148 |" in text and "| `mine` | 2 | 2 |" in text
+    assert "| pose AUC@30 (%) ↑ | 3.148 | 3.148 |" in text and "| mine | 2 | 2 |" in text
 
 
 def test_lbm_names_what_the_official_demos_do_otherwise(tmp_path):
@@ -330,7 +328,8 @@ def test_folders_of_mvdiff_that_earlier_versions_wrote_are_mended(train, tmp_pat
     shutil.rmtree(out / ".written")
     index = read_json(out / "model_index.json") | {"unet": ["mvdiffusion", UNET_CLASS[1]]}
     (out / "model_index.json").write_text(json.dumps(index))
-    convert("mvdiff", old, out)  # still known as its own
+    assert "--overwrite" in convert("mvdiff", old, out, code=2)  # as it has no record
+    convert("mvdiff", old, out, "--overwrite")
     assert_official_pipeline(out)
 
 
@@ -342,8 +341,8 @@ def test_the_licences_are_those_of_the_published_networks():
     for name in set(NAMES) - {"stereo"}:
         networks += import_module(f"{name}.weights").NETWORKS
     for network in networks:
-        terms = licences.published(hub.NAME.fullmatch(network.source)["repo"])
-        assert licences.title(terms).partition(",")[0] in network.terms, network
+        terms = provenance.published(hub.NAME.fullmatch(network.source)["repo"])
+        assert provenance.licence_title(terms).partition(",")[0] in network.terms, network
 
 
 def test_base_names_its_published_part(tmp_path):
@@ -396,8 +395,8 @@ def test_the_published_file_of_stereo_is_non_commercial(tmp_path):
     ],
 )
 def test_a_later_card_cannot_allow_commercial_use(licence, expected):
-    origins = [{"name": "local weights", "license": licence}, licences.published("yyfz233/Pi3")]
-    assert licences.strictest(origins) == {"license": expected}
+    origins = [{"name": "local weights", "license": licence}, provenance.published("yyfz233/Pi3")]
+    assert provenance.strictest(origins) == {"license": expected}
 
 
 def test_the_published_file_of_pi3_is_known_in_its_usual_place(tmp_path):
@@ -517,7 +516,7 @@ def test_a_licence_file_counts_without_a_card(theirs, tmp_path):
     (theirs / "LICENSE.md").write_text("For research only.\n")
     assert shared("lbm", theirs, tmp_path / "out").data.license == "unknown"
     assert (tmp_path / "out/LICENSE").read_text() == f"For research only.\n\n{OURS}"
-    assert licences.of_folder(ROOT) == {}  # it covers the code, not weights that were put there
+    assert provenance.of_folder(ROOT) == {}  # it covers the code, not weights that were put there
 
 
 def test_names_stay_text_in_the_metadata(tmp_path, publish):
@@ -546,30 +545,24 @@ def assert_from_pi3(source, folder: Path, *words) -> ModelCard:
 
 
 @pytest.mark.expensive
-def test_a_run_that_stored_only_names_is_traced_while_they_last(official, train, tmp_path):
+def test_a_run_that_stored_only_names_has_an_unknown_licence(official, train, tmp_path):
     first = train("pi3", "first", init="official")
     second = train("pi3", "second", init=first)
-    for number, (run, init) in enumerate({first: "official", second: first}.items()):
+    for run, init in {first: "official", second: first}.items():
         record = {"weights": {"init": (str(init), "digest")}}  # as version 0.11 wrote them
         torch.save({"record": record}, run / "checkpoint/00000001_optimizer.pt")
         file = find_weights(run)
         content = torch.load(file, weights_only=True)
         content.pop("provenance", None)
         torch.save(content, file)
-        os.utime(file, (1000 + number, 1000 + number))
-    assert_from_pi3(second, tmp_path)
-    os.utime(find_weights(first))  # replaced since
-    assert shared("pi3", second, tmp_path / "out").data.license == "unknown"
-    shutil.rmtree(first)
-    assert shared("pi3", second, tmp_path / "out").data.license == "unknown"
+    card = shared("pi3", second, tmp_path / "out")
+    assert card.data.license == "unknown" and str(tmp_path) not in card.content
 
 
 @pytest.mark.expensive
-def test_a_run_of_plain_is_traced(tmp_path):
+def test_weights_without_stored_origins_have_an_unknown_licence(tmp_path):
     weights, about = read_weights(ROOT / "pi3/small.safetensors")
     content = {"model": weights, "config": about["config"]}
-    torch.save(content | {"recipe": {"init": "yyfz233/Pi3"}}, tmp_path / "model.pt")
-    assert_from_pi3(tmp_path / "model.pt", tmp_path)
     torch.save(content | {"recipe": {"init": "alice/gone"}}, tmp_path / "model.pt")
     card = shared("pi3", tmp_path / "model.pt", tmp_path / "out")
     assert card.data.license == "unknown" and "alice" not in card.content

@@ -11,7 +11,7 @@ import pytest
 from repetitions import one_of
 from runs import ROOT, metrics, script, section
 
-from common.files.png import write_png16
+from common.files.images import write_png16
 from common.images import read_image, write_image
 from lbm.inference import pseudo_labels as lbm_labels
 from lbm.tools.data import _open_own
@@ -116,4 +116,5 @@ def test_depth_is_compared_up_to_scale_and_keeps_its_metres(tmp_path):
     assert np.load(tmp_path / "depth" / "a.npy").tolist() == [[1, 2, 3, 0, 0]]
     assert not (tmp_path / "scene.json").exists()
     moge_labels.write_labels(tmp_path, "b", image, out, sure, metric=False)
+    moge_labels.mark_as_relative(tmp_path)
     assert json.loads((tmp_path / "scene.json").read_text()) == {"metric": False}

@@ -26,7 +26,8 @@ from runs import (
 from test_pi3_data import small_scenes, write, write_folder
 from torch import nn
 
-from common import data, dist
+from common import data
+from common import dist
 from common.images import read_image
 from common.log import Logger
 from common.skips import Skips
@@ -34,7 +35,8 @@ from pi3 import eval as evaluation
 from pi3 import infer as inference
 from pi3 import train
 from pi3.dataset import Mixture, open_split, unpack
-from pi3.eval import pose_scores, predict, summary, truth_of
+from pi3.inference.network import predict
+from pi3.training.validation import depth_pairs, pose_scores, summary, truth_of
 from pi3 import metrics as metrics_of
 from pi3.loss import total_loss
 from pi3.model import Pi3, as_arrays
@@ -479,7 +481,7 @@ def test_scores_are_those_of_what_inference_gives(scenes, tmp_path, monkeypatch)
     reader = TartanAir(scenes)
     maps = [reader.depth(reader.read(0, number).depth) for number in range(3)]
     out = {"local_points": depth[..., None].repeat(3, -1)}
-    pairs = evaluation._depth_pairs(out, maps, published=False)
+    pairs = depth_pairs(out, maps, published=False)
     want = metrics_of.depth_errors(*pairs, "median")
     words = ["--checkpoint", "small", "--kind", "tartanair", "--data", scenes, "--limit", "1"]
     words += ["--metrics", "depth", "--align", "median", "--out", tmp_path / "scores.json"]
@@ -569,7 +571,7 @@ def test_inference_options(sequences, tmp_path, monkeypatch, capsys):
     infer(folder, "--interval", "3")
     assert "cropped 1 image to the aspect ratio of the first image" in capsys.readouterr().out
     with pytest.raises(ValueError, match="cannot open this video"):
-        infer(out / "points.ply")
+        infer((out / "points.ply").rename(tmp_path / "points.ply"))
     (folder / "004.jpg").write_bytes(b"cut")
     with pytest.raises(ValueError, match=r"^skipped 1 image: .*004\.jpg: not a readable"):
         infer(folder / "000.jpg", folder / "004.jpg", folder / "003.jpg")

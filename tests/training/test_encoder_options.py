@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from common import config, optim
-from common.zoo.lora import add_lora
+from common.lora import add_lora
 from lbm import train as lbm_train
 from moge import train
 from moge.training import preserve

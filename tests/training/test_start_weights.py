@@ -13,11 +13,10 @@ from systems import NAMES, SYSTEMS
 from torchvision.models import resnet18
 
 import stereo.train
-from common import optim
+from common import hub, optim
+from common.origins import origins_of
 from common.weights import read_weights
-from common.zoo import hub
-from common.zoo.origins import origins_of
-from moge.eval import MEASURES
+from moge.training.validation import MEASURES
 from moge.training.sets import measures_of
 from stereo.model import FoundationStereo
 from stereo.weights import BRANCHES
