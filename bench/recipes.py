@@ -215,7 +215,7 @@ def read_config(system: str, words: Iterable[str], gpus: int = 1) -> Options:
     """The configuration of `python SYSTEM/train.py WORDS` on so many GPUs, for a step without any
     files.
     """
-    cfg = importlib.import_module(f"{system}.command_line").parse([*ALONE[system], *words])
+    cfg = importlib.import_module(f"{system}.options").parse([*ALONE[system], *words])
     if cfg.total_batch_size is not None:
         with imagined_ranks(gpus):
             data.fit_accumulation(cfg)

@@ -56,7 +56,7 @@ NULLABLE += ("data.replay",)
 
 @dataclass(frozen=True)
 class Schema:
-    """How one trainer takes its options: see its command_line.py."""
+    """How one trainer takes its options: see its options.py."""
 
     # Lists every option. aliases.yaml beside it has the names that they have in other trainers:
     # null means that the option has no meaning here, and a "?" that null in a file is ignored
@@ -292,7 +292,7 @@ _TOPICS = {
     "pretrained": "resnet18 backbone_weights encoder_weights cnn_checkpoint vit_checkpoint",
     "preserve": "preserve train_visibility",
 }
-# Hints that apply to all five trainers. Each trainer's command_line.py adds its own.
+# Hints that apply to all five trainers. Each trainer's options.py adds its own.
 _ANSWERS = {
     "output": "--workspace sets the run's folder",
     "resume": "run the same command again to resume; --checkpoint selects another step or run",

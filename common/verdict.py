@@ -8,7 +8,7 @@ A run is stopped only if a fault is proven, which takes three conditions:
 
 Any other fault gives a warning that names the scenes but does not tell the user to change a
 setting. An exception inside the check also gives a warning. The measurements are made by each
-system's formats/agreement.py.
+system's agreement.py.
 
 A scene does not count if it gives too little evidence: darkness, textureless surfaces, few labels,
 no motion, thin objects. If `convert` proves a fault, it keeps its output and exits with code 1.

@@ -9,9 +9,9 @@ import math
 
 import numpy as np
 import torch
-from torch import Tensor
 from scipy.optimize import minimize_scalar
 from scipy.spatial import cKDTree
+from torch import Tensor
 
 THRESHOLDS = (5, 15, 30)  # degrees
 DEPTH = ("abs_rel", "sq_rel", "rmse", "log_rmse", "delta1", "delta2", "delta3")

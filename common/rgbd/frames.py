@@ -14,8 +14,15 @@ from ..bars import progress_bar
 from ..errors import is_io_error, plural
 from ..files import storage
 from ..files.cameras import Camera, read_camera, scale_camera
-from ..files.depth import DEPTHS, fit_depth, in_metres, is_known, list_depths, map_matrix
-from ..files.depth import read_depth
+from ..files.depth import (
+    DEPTHS,
+    fit_depth,
+    in_metres,
+    is_known,
+    list_depths,
+    map_matrix,
+    read_depth,
+)
 from ..files.disk import tell_once
 from ..files.frames import MAP_NAME, has_aspect, list_frames, list_photographs, pair_with
 from ..files.images import read_alpha, read_image

@@ -34,8 +34,16 @@ from ..bars import progress_bar
 from ..errors import is_io_error, noting, plural, some_of
 from ..files import index, storage
 from ..files.disk import exists, fingerprint, write_whole
-from ..files.outputs import RECORDS, InTheWay, Item, Outputs, Stage, append_lines, read_lines
-from ..files.outputs import unstaged
+from ..files.outputs import (
+    RECORDS,
+    InTheWay,
+    Item,
+    Outputs,
+    Stage,
+    append_lines,
+    read_lines,
+    unstaged,
+)
 from ..files.packed import packed_at
 from ..verdict import Finding, left_out_notes
 

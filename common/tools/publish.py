@@ -25,8 +25,18 @@ from ..config import parser
 from ..errors import plural
 from ..files.disk import replacing
 from ..files.outputs import SET_ASIDE, Item, Outputs, add_overwrite, check_file
-from ..provenance import LOADED_FROM, UNKNOWN, Origin, Provenance, is_unchanged, licence_title
-from ..provenance import origins_in, strictest, with_paths_of, without_paths
+from ..provenance import (
+    LOADED_FROM,
+    UNKNOWN,
+    Origin,
+    Provenance,
+    is_unchanged,
+    licence_title,
+    origins_in,
+    strictest,
+    with_paths_of,
+    without_paths,
+)
 from ..system import command
 from ..tensors import save_safetensors
 from ..weights import find_best, find_checkpoint, find_weights, read_tensors, read_weights

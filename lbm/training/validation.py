@@ -13,9 +13,8 @@ from common.files import storage
 from common.options import Options
 from common.scores import Measure, Result, metric_table
 
-from .. import baselines
+from .. import agreement, baselines, held_out
 from ..draw import held_out_row
-from ..formats import agreement, held_out
 from ..inference.settings import MEMORY_SIZE
 from ..metrics import REPORTED, THRESHOLDS, summary, video_metrics
 from ..model import LBM

@@ -19,12 +19,20 @@ from common.workspace import Workspace
 from ..baselines import constant_plane
 from ..dataset import open_data, training_data
 from ..draw import ERROR_LIMIT, draw_predictions, draw_truth
-from ..formats.extra_inputs import warn_of_unlisted
+from ..extra_inputs import warn_of_unlisted
 from ..loss import check_table
 from ..model import MoGe
 from .preserve import has_output
-from .validation import KEYS, MEASURES, PUBLISHED, instances_of, open_held_out, predictor, validate
-from .validation import with_held_out
+from .validation import (
+    KEYS,
+    MEASURES,
+    PUBLISHED,
+    instances_of,
+    open_held_out,
+    predictor,
+    validate,
+    with_held_out,
+)
 
 _SHEET = Sheet(["image", "ground truth", "depth", "error"], error_limit=ERROR_LIMIT)
 _OUTPUT_OF = {"depth_metric.rel": "metric_scale", "normal.mae": "normal"}  # that a measure needs

@@ -26,15 +26,15 @@ from common.overlap import SampleFiles
 from common.run_data import Opened, RunData
 from common.scores import Measure, Result, mean_over_sets
 
+from ..agreement import check_set
 from ..augment import disparity_edges, draw_view, evaluation_sample
 from ..draw import held_out_row
-from ..formats.agreement import check_set
-from ..formats.extra_inputs import further_inputs, input_keys_of
-from ..formats.instances import Instances, open_instances
+from ..extra_inputs import further_inputs, input_keys_of
 from ..metrics import compute_metrics, fov_x
 from ..model import MoGe
 from ..nets.geometry import depth_to_points
 from ..readers import unit_of
+from ..user_data import Instances, open_instances
 
 PUBLISHED = Path(__file__).parents[1] / "configs" / "eval.json"
 # Keys of an evaluation set, in --config and in the training's `val.datasets`, and their defaults.

@@ -13,8 +13,8 @@ from common.files.images import write_image
 from common.files.outputs import Item, unstaged
 
 from ..draw import to_uint8
-from ..formats.pictures import FILES
 from ..metrics import foreground
+from ..pictures import FILES
 from .mesh import reconstruct
 from .mesh._files import write_mesh
 from .mesh._turntable import draw_turntable

@@ -17,8 +17,16 @@ from common.weights import find_weights, read_tensors
 from common.workspace import Workspace
 
 from ..model import UNet
-from ..weights import build_unet_config, folder_of, load_frozen, mismatch, read_config
-from ..weights import start_pipeline, weights_folders, write_part
+from ..weights import (
+    build_unet_config,
+    folder_of,
+    load_frozen,
+    mismatch,
+    read_config,
+    start_pipeline,
+    weights_folders,
+    write_part,
+)
 
 
 class Pipeline:

@@ -8,8 +8,19 @@ was not trained on. So they are used only if the matches confirm them.
 import numpy as np
 from tqdm import tqdm
 
-from .bundle import DEPTH_ERROR, FOCAL_ERROR, OTHER_FOCAL_ERROR, PIXEL_ERROR, Cameras, Sights
-from .bundle import errors_of, fit, focal_uncertainty, join_views, places_of_points
+from .bundle import (
+    DEPTH_ERROR,
+    FOCAL_ERROR,
+    OTHER_FOCAL_ERROR,
+    PIXEL_ERROR,
+    Cameras,
+    Sights,
+    errors_of,
+    fit,
+    focal_uncertainty,
+    join_views,
+    places_of_points,
+)
 from .lenses import aspect_of, medians, plain_lenses
 
 # Beyond this ratio of fx and fy, neither is reliable. `base` predicts up to 1.25 for images of

@@ -8,8 +8,18 @@ import torch
 from torch import Tensor
 
 from .. import loss
-from ..loss import best_scale, by_spread, camera_loss, confidence_loss, inverse_depth, masked_mean
-from ..loss import mean_distance, normal_loss, normalise_prediction, normalise_truth
+from ..loss import (
+    best_scale,
+    by_spread,
+    camera_loss,
+    confidence_loss,
+    inverse_depth,
+    masked_mean,
+    mean_distance,
+    normal_loss,
+    normalise_prediction,
+    normalise_truth,
+)
 from ..nets.conditions import rays_of
 from ..nets.geometry import scale_points, scale_poses
 from ..nets.host import in_float32

@@ -10,11 +10,19 @@ from common.run_data import Read, RunData
 from common.validation import Validation
 from common.workspace import Workspace
 
-from ..dataset import Mixture, describe_short_sequences, open_data, opened_sequences, replay_reader
-from ..dataset import root_of, training_data, with_held_out
+from .. import agreement
+from ..dataset import (
+    Mixture,
+    describe_short_sequences,
+    open_data,
+    opened_sequences,
+    replay_reader,
+    root_of,
+    training_data,
+    with_held_out,
+)
 from ..draw import COLUMNS, ERROR_LIMIT, ROW_HEIGHT
-from ..formats import agreement
-from ..formats.folder import FOLDER_OPTIONS
+from ..layouts.folder import FOLDER_OPTIONS
 from ..model import Pi3
 from ..nets.segformer import SegFormer
 from ..readers import depth_flags

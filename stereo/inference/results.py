@@ -13,9 +13,9 @@ from common.files.images import write_image, write_png16
 from common.files.outputs import Item, Outputs, content_of
 from common.tools.inference import digest_of
 
+from ..codec import encode_kitti, encode_pfm
 from ..draw import disparity_limits, unproject
-from ..formats.codes import encode_kitti, encode_pfm
-from ..formats.layouts import Pair
+from ..layouts import Pair
 
 Scene = tuple[np.ndarray, np.ndarray, list[np.ndarray]]  # points, colours and poses
 

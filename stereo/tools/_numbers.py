@@ -12,8 +12,8 @@ from common.files import storage
 from common.files.outputs import InTheWay, Outputs
 from common.tools.convert import TRAIN, VAL, Source, Sources, first_held_out, read_entries
 
-from ..formats.layouts import Pair
-from ..formats.names import read_names
+from ..layouts import Pair
+from ..names import read_names
 from ..readers import codec_of
 
 _SIDES = (TRAIN, VAL)

@@ -15,10 +15,16 @@ from common.validation import Validation
 from common.workspace import Workspace
 
 from ..baselines import sgbm
-from ..dataset import StereoDataset, StereoSet, open_data, open_held_out, training_data
-from ..dataset import with_held_out
+from ..dataset import (
+    StereoDataset,
+    StereoSet,
+    open_data,
+    open_held_out,
+    training_data,
+    with_held_out,
+)
+from ..disparity_range import limit_of, range_warning
 from ..draw import ERROR_LIMIT, points_of, write_sample
-from ..formats.disparity_range import limit_of, range_warning
 from ..inference.network import Method, predictor
 from ..loss import check_losses
 from ..nets.inputs import further_inputs

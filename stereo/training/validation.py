@@ -21,12 +21,12 @@ from common.user_data import is_class
 from common.verdict import note_left_out
 
 from ..dataset import StereoSet
+from ..disparity_range import limit_of
 from ..draw import draw_disparity, draw_error
-from ..formats.disparity_range import limit_of
-from ..formats.layouts import Pair
-from ..formats.names import shown_name
 from ..inference.network import Method
+from ..layouts import Pair
 from ..metrics import metrics, summary
+from ..names import shown_name
 from ..readers import check_size, read_further, read_seen, read_truth, read_views
 
 # The rows of a run's final table, which lead that of eval.py

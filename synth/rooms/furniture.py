@@ -9,8 +9,19 @@ from itertools import product
 import numpy as np
 
 from synth.rooms.shapes import Part, Rng, Skin, box, hanging, lump, moved, rod, sheet, turned
-from synth.rooms.surfaces import BLACK, DARK, MIRROR, WHITE
-from synth.rooms.surfaces import cloth, glaze, hue, metal, pick, seat, wood
+from synth.rooms.surfaces import (
+    BLACK,
+    DARK,
+    MIRROR,
+    WHITE,
+    cloth,
+    glaze,
+    hue,
+    metal,
+    pick,
+    seat,
+    wood,
+)
 from synth.rooms.things import Piece, Top, extent, pot
 
 

@@ -10,8 +10,19 @@ from synth.rooms import things as t
 from synth.rooms.light import Lamp, Setting, daylight, place
 from synth.rooms.outdoors import backdrop
 from synth.rooms.shapes import Part, Rng, Skin, Vector, box, hanging, moved, rod, turned, upright
-from synth.rooms.surfaces import DARK, MIRROR, WALLS, WHITE, WOODS
-from synth.rooms.surfaces import cloth, hue, metal, one, pick, wood
+from synth.rooms.surfaces import (
+    DARK,
+    MIRROR,
+    WALLS,
+    WHITE,
+    WOODS,
+    cloth,
+    hue,
+    metal,
+    one,
+    pick,
+    wood,
+)
 from synth.scene import Body
 
 Furniture = Callable[[Rng, float], t.Piece]

@@ -6,10 +6,33 @@ from synth.polygons import face_normals
 from synth.rooms import furniture as f
 from synth.rooms import things as t
 from synth.rooms.light import Lamp, Setting, daylight, place
-from synth.rooms.shapes import Part, Rng, Skin, Vector
-from synth.rooms.shapes import box, drawn, flakes, lump, moved, rod, sheet, turned
-from synth.rooms.surfaces import CARS, DARK, GREENS, GROUNDS, WALLS, WHITE, WOODS
-from synth.rooms.surfaces import hue, one, pick, wood
+from synth.rooms.shapes import (
+    Part,
+    Rng,
+    Skin,
+    Vector,
+    box,
+    drawn,
+    flakes,
+    lump,
+    moved,
+    rod,
+    sheet,
+    turned,
+)
+from synth.rooms.surfaces import (
+    CARS,
+    DARK,
+    GREENS,
+    GROUNDS,
+    WALLS,
+    WHITE,
+    WOODS,
+    hue,
+    one,
+    pick,
+    wood,
+)
 from synth.scene import Body
 
 CONCRETE: Skin = "concrete", (0.5, 0.5, 0.48)

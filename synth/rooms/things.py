@@ -6,8 +6,20 @@ from itertools import pairwise
 
 import numpy as np
 
-from synth.rooms.shapes import Part, Rng, Vector
-from synth.rooms.shapes import box, drawn, flakes, lump, moved, rod, sheet, turned, upright
+from synth.rooms.shapes import (
+    Part,
+    Rng,
+    Vector,
+    box,
+    drawn,
+    flakes,
+    lump,
+    moved,
+    rod,
+    sheet,
+    turned,
+    upright,
+)
 from synth.rooms.surfaces import BLACK, DARK, WHITE, cloth, glaze, hue, metal, pick, wood
 
 Maker = Callable[[Rng], list[Part]]

@@ -11,9 +11,9 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
-from repetitions import all_but
 import torch
 from huggingface_hub import constants
+from repetitions import all_but
 from runs import ROOT, call, generated, run, start
 
 from bench import gpu

@@ -12,7 +12,7 @@ from common import config, stop
 
 def parse(name: str, words: str):
     own = ["--config", f"{name}/configs/own.yaml", "--init", "small"]
-    return import_module(f"{name}.command_line").parse(own + words.split())
+    return import_module(f"{name}.options").parse(own + words.split())
 
 
 # What the shared options stand for, given the folder D that `synth` has written
@@ -41,7 +41,7 @@ def test_shared_options_become_the_folders_keys(name, tmp_path_factory):
 
 def test_lbm_finds_the_held_out_videos_unless_a_config_has_none(tmp_path, tmp_path_factory):
     folder = tiny_data(tmp_path_factory, "lbm")
-    parse = import_module("lbm.command_line").parse
+    parse = import_module("lbm.options").parse
     cfg = parse([f"data.root={folder}/movi_f"])
     assert cfg.val.root == f"{folder}/tapvid_davis.pkl"
     cfg.val.root = None
@@ -55,7 +55,7 @@ def test_lbm_finds_the_held_out_videos_unless_a_config_has_none(tmp_path, tmp_pa
 )
 def test_a_mixture_names_the_key_to_use(name, recipe, key):
     with pytest.raises(ValueError, match=key):
-        import_module(f"{name}.command_line").parse(
+        import_module(f"{name}.options").parse(
             ["--config", f"{name}/configs/{recipe}", "data=mine"]
         )
 

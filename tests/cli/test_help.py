@@ -31,7 +31,7 @@ def test_the_fine_tuning_example_is_a_valid_command(name):
     path, *words = shlex.split(example[1])
     assert path == f"{name}/train.py" and "--data" in words
     assert (
-        import_module(f"{name}.command_line").parse(words).init == words[words.index("--init") + 1]
+        import_module(f"{name}.options").parse(words).init == words[words.index("--init") + 1]
     )
 
 

@@ -30,7 +30,7 @@ PLAIN = ["2024_01", "2024-01-05", "1.10", "0041", "12:30", "yes"]  # valid in a 
 
 def schema_of(system: str):
     """Before a trainer translates its options, which would look at the disk."""
-    schema = importlib.import_module(f"{system}.command_line").SCHEMA
+    schema = importlib.import_module(f"{system}.options").SCHEMA
     return replace(schema, translate=lambda _: None)
 
 

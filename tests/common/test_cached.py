@@ -18,8 +18,8 @@ from common.rgbd import frames, scenes, tartanair
 from common.tools import commands
 from common.user_data import UserSet
 from mvdiff.inference.masks import find_mask
-from pi3.formats import eth3d, nrgbd, re10k, tum
-from stereo.formats import calibration
+from pi3.layouts import eth3d, nrgbd, re10k, tum
+from stereo import calibration
 from synth.mvdiff import read_fitted
 
 

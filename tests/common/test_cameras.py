@@ -8,7 +8,7 @@ from calibrations import PINHOLE, SINGLE, STEREO, K
 
 from common.files.cameras import read_camera
 from common.files.images import write_image
-from stereo.formats import calibration
+from stereo import calibration
 
 
 @pytest.mark.parametrize("name", SINGLE)

@@ -29,7 +29,7 @@ from trivial import parse
 
 from common import checkpoint, migrate, optim, resume, watch
 from common.weights import find_weights, fit_weights, read_weights
-from moge import command_line as moge
+from moge import options as moge
 
 FULL = OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 

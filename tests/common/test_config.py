@@ -59,7 +59,7 @@ def parse_with(defaults, *words):
 
 
 def parse_for(name: str, *words):
-    return import_module(f"{name}.command_line").parse(list(map(str, words)))
+    return import_module(f"{name}.options").parse(list(map(str, words)))
 
 
 @pytest.fixture

@@ -249,7 +249,7 @@ import os, resource, sys
 from pathlib import Path
 import numpy as np
 from common.log import Logger
-from lbm.command_line import parse
+from lbm.options import parse
 log = Logger(sys.argv[1])
 log.open(parse([]), 0, 30, 1)
 """

@@ -14,7 +14,7 @@ from common.files import cameras
 from common.files.tables import read_table
 from pi3.inference.inputs import read_conditions
 from pi3.tools.captures import TRAJECTORY
-from stereo.formats import calibration
+from stereo import calibration
 
 SIZE = {"width": 640, "height": 480}
 PINHOLE = [500, 501, 320, 240]

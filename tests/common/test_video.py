@@ -10,8 +10,8 @@ from fractions import Fraction
 from pathlib import Path
 from time import sleep
 
-import cv2
 import av
+import cv2
 import numpy as np
 import pytest
 from PIL import Image

@@ -20,7 +20,7 @@ from test_run_sequences import files_in, home, weight_in  # noqa: F401
 from common import config, data, dist, resume, workspace
 from common import options as shipped
 from common.files import disk
-from lbm import command_line as lbm
+from lbm import options as lbm
 from lbm.weights import file_of, read_network
 
 SHIPPED = "mine/configs/own.yaml"

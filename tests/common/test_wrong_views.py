@@ -10,8 +10,8 @@ from test_pi3_own import HEIGHT, WIDTH, walk
 from common.images import read_image
 from common.rgbd import consistency as fit
 from common.rgbd.consistency import View
-from moge.formats import agreement as moge
-from pi3.formats import agreement as pi3
+from moge import agreement as moge
+from pi3 import agreement as pi3
 from pi3.readers import RGBDFolder
 
 pytestmark = pytest.mark.usefixtures("run_opencv_once")

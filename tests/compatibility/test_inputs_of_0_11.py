@@ -15,7 +15,7 @@ from common.files.cameras import read_camera
 from lbm.weights import file_of
 from moge.readers import read_instance, write_instance
 from pi3.inference import colmap
-from stereo.formats import calibration
+from stereo import calibration
 
 SMALL = invariances.Change(size=(128, 96), focal=(110.0, 110.0))
 CAMERA = {"fx": 200, "fy": 200, "cx": 320, "cy": 240, "baseline": 0.1}

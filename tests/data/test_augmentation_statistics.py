@@ -37,8 +37,9 @@ from mvdiff import dataset as mvdiff_dataset
 from mvdiff.readers import resize_view
 from pi3 import augment as pi3_augment
 from pi3 import dataset as pi3_dataset
-from pi3.formats import public, sampling
-from pi3.formats.folder import RGBDFolder
+from pi3 import sampling
+from pi3.layouts import public
+from pi3.layouts.folder import RGBDFolder
 from pi3.training.pi3x_conditions import with_conditions
 from stereo import augment as stereo_augment
 from stereo import dataset as stereo_dataset

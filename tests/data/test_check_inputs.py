@@ -22,7 +22,7 @@ from test_pi3_data import small_scenes, write_co3d, write_scannet
 from test_pi3_own import walk, write_sequence
 
 from common.tools import commands
-from lbm.formats import agreement as lbm_agreement
+from lbm import agreement as lbm_agreement
 from lbm.readers import load_pickle
 from stereo import readers as stereo_readers
 from stereo.dataset import open_sets

@@ -7,7 +7,7 @@ from runs import script
 
 from common.draw import Sheet, captioned, colorize, named
 from pi3 import draw
-from stereo.formats.names import shown_name
+from stereo.names import shown_name
 from stereo.readers import list_pairs
 
 

@@ -18,16 +18,16 @@ from common.log import Logger
 from common.rgbd import consistency
 from common.run_data import Opened, RunData
 from common.user_data import UserSet
-from lbm.command_line import parse
 from lbm.dataset import KubricDataset
-from lbm.formats.clips import ClassClips
+from lbm.options import parse
+from lbm.user_data import ClassClips
+from moge import agreement
 from moge.dataset import MoGeDataset
-from moge.formats import agreement
-from moge.formats.instances import ClassInstances
-from mvdiff.formats.user_objects import UserObjects
+from moge.user_data import ClassInstances
 from mvdiff.nets.camera import VIEWS
+from mvdiff.user_data import UserObjects
 from pi3.dataset import Mixture, held_out_loader
-from pi3.formats.user_class import UserClass
+from pi3.user_data import UserClass
 from stereo import readers
 
 HEAD = """

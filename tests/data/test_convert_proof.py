@@ -23,7 +23,7 @@ from lbm.readers import list_sequences, load_tracks
 from lbm.tools import data as lbm_tool
 from moge import readers as moge_readers
 from moge.tools import data as moge_tool
-from pi3.formats.folder import RGBDFolder
+from pi3.layouts.folder import RGBDFolder
 from pi3.tools import data as pi3_tool
 from stereo.readers import list_pairs, read_truth
 from stereo.tools import data as stereo_tool

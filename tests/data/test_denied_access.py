@@ -18,8 +18,18 @@ from boards import logged
 from repetitions import long_only
 from systems import SYSTEMS, tiny_data
 from test_known_sources import ALL, OPTIONS, project  # noqa: F401
-from test_links import LISTING, age, check, link, packed, split_of, tool, trained, write_scenes
-from test_links import write_split
+from test_links import (
+    LISTING,
+    age,
+    check,
+    link,
+    packed,
+    split_of,
+    tool,
+    trained,
+    write_scenes,
+    write_split,
+)
 
 from common import hub, source
 from common.files import index

@@ -15,7 +15,7 @@ from common.files.images import read_image
 from common.rgbd.frames import Frame
 from common.rgbd.scannet import ScanNet
 from common.rgbd.scenes import WAI
-from pi3.formats.dtu import DTU
+from pi3.layouts.dtu import DTU
 
 SIZE = (320, 180)  # sizes are (width, height)
 K = pinhole(300, 300, 150, 95)

@@ -16,12 +16,12 @@ from common.files import packed, storage
 from common.files.disk import image_id
 from common.images import write_image
 from common.tools import commands
-from lbm.formats.prepared import first_images as first_frames
+from lbm.prepared import first_images as first_frames
 from lbm.readers import list_sequences, load_frames, load_tracks
 from mvdiff import train
 from mvdiff.dataset import MultiViewDataset, open_data
-from mvdiff.formats.sources import first_images
 from mvdiff.nets.camera import AZIMUTHS
+from mvdiff.sources import first_images
 from mvdiff.weights import load_frozen, weights_folders
 
 LBM, MVDIFF = "lbm/tools/data.py", "mvdiff/tools/data.py"

@@ -15,7 +15,7 @@ from common.files.cameras import read_camera
 from common.files.frames import pair_with
 from common.files.images import read_image, read_visible, write_image, write_png16
 from common.rgbd.frames import camera_of, list_pairs, read_frame
-from lbm.command_line import parse
+from lbm.options import parse
 from moge.readers import read_instance
 from moge.tools import data as moge_data
 from mvdiff.inference import masks
@@ -23,12 +23,12 @@ from mvdiff.inference.inputs import read_input
 from mvdiff.readers import Renderings
 from mvdiff.tools import data as mvdiff_data
 from pi3 import infer as pi3_infer
-from pi3.formats.folder import RGBDFolder
+from pi3.layouts.folder import RGBDFolder
 from pi3.nets.given import known_views
 from pi3.tools import data as pi3_data
+from stereo import calibration
 from stereo import infer as stereo_infer
-from stereo.formats import calibration
-from stereo.formats.layouts import find_pairs
+from stereo.layouts import find_pairs
 
 
 @pytest.fixture(autouse=True)

@@ -11,14 +11,14 @@ import pi3_downloads
 import pytest
 import runs
 
-from common.files import cameras as parser
 from common.files import cameras, images, storage
+from common.files import cameras as parser
 from common.images import read_image
 from moge import eval as moge_eval
 from mvdiff.inference import masks
-from pi3.formats import eth3d, tum
+from pi3.layouts import eth3d, tum
 from pi3.readers import open_reader
-from stereo.formats import calibration
+from stereo import calibration
 
 
 def spy(monkeypatch, owner, name: str) -> mock.Mock:

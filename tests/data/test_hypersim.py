@@ -14,8 +14,19 @@ import hypersim_scenes as scenes
 import numpy as np
 import pytest
 import runs
-from hypersim_scenes import CAMERAS, GEOMETRY, ORIENTATIONS, POSITIONS, PREVIEW, SPLIT
-from hypersim_scenes import distance_file, image_file, lens, write_array, write_scene
+from hypersim_scenes import (
+    CAMERAS,
+    GEOMETRY,
+    ORIENTATIONS,
+    POSITIONS,
+    PREVIEW,
+    SPLIT,
+    distance_file,
+    image_file,
+    lens,
+    write_array,
+    write_scene,
+)
 from repetitions import one_of
 from scipy.spatial.transform import Rotation
 
@@ -23,8 +34,8 @@ from common.files import storage
 from common.rgbd import frames, hypersim
 from common.tools import commands
 from moge.readers import read_instance
+from pi3 import agreement
 from pi3.dataset import Mixture
-from pi3.formats import agreement
 from pi3.readers import find_reader, open_reader
 
 pytestmark = pytest.mark.usefixtures("run_opencv_once")

@@ -17,7 +17,7 @@ from common.files import disk
 from common.files.cameras import HALF
 from lbm.readers import load_frames, load_tracks
 from moge.readers import read_instance
-from pi3.formats.folder import RGBDFolder
+from pi3.layouts.folder import RGBDFolder
 from stereo.readers import list_pairs, read_truth, read_views
 
 pytestmark = pytest.mark.usefixtures("run_opencv_once")

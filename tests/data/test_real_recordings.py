@@ -19,10 +19,10 @@ from common.rgbd.frames import Frame
 from moge import train as moge_train
 from moge.tools.folders import find_frames
 from moge.training.loss_table import losses_for
-from pi3.formats import agreement
+from pi3 import agreement
 from pi3.readers import open_reader
 from pi3.tools.data import write_frame
-from stereo.formats.calibration import read_camera
+from stereo.calibration import read_camera
 
 
 def write_drive(root: Path, step: float, gain: float, lane: float, unit: float = 1) -> Path:

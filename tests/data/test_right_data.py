@@ -18,28 +18,28 @@ import synth.pi3
 import synth.stereo
 from common import config
 from common.rgbd import consistency
+from lbm import agreement as lbm_agreement
 from lbm import eval as lbm_eval
 from lbm.dataset import KubricDataset
-from lbm.formats import agreement as lbm_agreement
 from lbm.tools import data as lbm_tools
+from moge import agreement as moge_agreement
 from moge import eval as moge_eval
 from moge.dataset import MoGeDataset
-from moge.formats import agreement as moge_agreement
 from moge.tools import data as moge_tools
 from moge.training.validation import PUBLISHED
+from mvdiff import agreement as mvdiff_agreement
 from mvdiff.dataset import MultiViewDataset
-from mvdiff.formats import agreement as mvdiff_agreement
 from mvdiff.nets.camera import view_names
 from mvdiff.readers import list_objects
 from mvdiff.tools import data as mvdiff_tools
+from pi3 import agreement as pi3_agreement
 from pi3 import eval as pi3_eval
 from pi3.dataset import open_split
-from pi3.formats import agreement as pi3_agreement
 from pi3.readers import RGBDFolder
 from pi3.tools import data as pi3_tools
+from stereo import agreement as stereo_agreement
 from stereo import eval as stereo_eval
 from stereo.dataset import StereoSet
-from stereo.formats import agreement as stereo_agreement
 from stereo.tools import data as stereo_tools
 from synth import world
 from synth.scene import look_at, render, turn

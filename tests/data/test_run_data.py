@@ -17,7 +17,7 @@ pytestmark = pytest.mark.expensive
 LISTERS = {
     "lbm": ("lbm.dataset.list_sequences", "movi_f"),
     "stereo": ("stereo.dataset.list_pairs", "train"),
-    "moge": ("moge.formats.instances.FolderInstances.names", ""),
+    "moge": ("moge.user_data.FolderInstances.names", ""),
     "pi3": ("pi3.dataset.open_reader", ""),
     "mvdiff": ("mvdiff.dataset.list_objects", ""),
 }

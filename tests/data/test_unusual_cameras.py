@@ -19,10 +19,10 @@ from common.files.cameras import read_camera
 from common.rgbd.frames import undistort
 from moge.readers import read_instance, write_instance
 from moge.tools import data as moge_tool
-from pi3.formats import agreement as pi3_agreement
-from pi3.formats.folder import RGBDFolder
+from pi3 import agreement as pi3_agreement
+from pi3.layouts.folder import RGBDFolder
 from pi3.tools import data as pi3_tool
-from stereo.formats import calibration
+from stereo import calibration
 
 pytestmark = pytest.mark.usefixtures("run_opencv_once")
 

@@ -16,7 +16,7 @@ from lbm import eval as lbm
 from lbm.model import LBM
 from moge import eval as moge
 from pi3 import eval as pi3
-from pi3.formats import protocol
+from pi3 import protocol
 from stereo import eval as stereo
 
 evaluate, pairs = tiny.evaluate, tiny.pairs  # fixtures

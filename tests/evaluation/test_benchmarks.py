@@ -32,7 +32,7 @@ from moge.training import validation as moge_validation
 from mvdiff import eval as mvdiff
 from mvdiff.inference.perceptual import load_lpips
 from stereo import eval as stereo
-from stereo.formats.codes import encode_pfm
+from stereo.codec import encode_pfm
 from stereo.inference import network
 
 COMMANDS = readme_commands(ROOT / "docs" / "benchmarks.md")

@@ -37,7 +37,7 @@ from mvdiff.metrics import foreground, mask_iou
 from pi3.inference.inputs import to_one_size
 from pi3.metrics import depth_errors
 from pi3.readers import find_reader
-from stereo.formats.agreement import check, find_points
+from stereo.agreement import check, find_points
 
 pytestmark = pytest.mark.usefixtures("run_opencv_once")
 

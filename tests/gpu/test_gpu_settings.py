@@ -6,8 +6,8 @@ from unittest.mock import MagicMock
 
 import pytest
 import torch
-from systems import SYSTEMS, tiny_data
 from runs import run, script
+from systems import SYSTEMS, tiny_data
 
 from common import dist, gpu
 from common.tools.onnx import OnnxFile

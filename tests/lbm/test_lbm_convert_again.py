@@ -15,7 +15,6 @@ from lbm.readers import list_sequences, load_pickle
 from lbm.tools import _clips
 from lbm.tools import data as tool
 
-
 FILE = "tapvid_davis.pkl"
 
 

@@ -15,13 +15,12 @@ from systems import SYSTEMS, tiny_data
 
 from common import data
 from lbm import eval as evaluation
-from lbm import train
+from lbm import held_out, train
 from lbm.dataset import KubricDataset
-from lbm.formats import held_out
-from lbm.formats.clips import ClassClips
 from lbm.model import Tracker
 from lbm.readers import load_tracks
 from lbm.tools.data import write_sequence
+from lbm.user_data import ClassClips
 from lbm.weights import load_model
 
 MY_DATA = '''

@@ -11,7 +11,7 @@ from runs import call
 from common.files import storage
 from common.files.outputs import InTheWay
 from lbm import readers
-from lbm.formats.prepared import MADE_FROM
+from lbm.prepared import MADE_FROM
 from lbm.readers import load_frames, load_tracks
 from lbm.tools import data as tool
 

@@ -11,9 +11,9 @@ import torch
 from runs import ROOT
 
 from common.files.images import write_image
+from lbm import agreement
 from lbm import eval as evaluation
 from lbm.dataset import KubricDataset
-from lbm.formats import agreement
 from lbm.model import LBM
 from lbm.tools import data as tool
 

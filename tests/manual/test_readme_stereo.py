@@ -10,7 +10,7 @@ from runs import ROOT, generated, manual_commands
 from stereo_trees import forms, put
 
 from common.images import write_image
-from stereo.formats.codes import encode_pfm
+from stereo.codec import encode_pfm
 from stereo.readers import list_pairs, read_truth, read_views
 
 README = ROOT / "stereo" / "README.md"

@@ -11,7 +11,8 @@ from torch._dynamo.testing import CompileCounter
 from common.log import Logger
 from common.optim import make_ema
 from common.skips import Skips
-from moge import command_line, train
+from moge import options
+from moge import train
 from moge.loss import total_loss
 from moge.nets.regions import region, running
 from moge.training.compiling import compiled_losses, speed_up
@@ -60,7 +61,7 @@ def fresh_compiler():
 def small_run(version: str, *words: str):
     """(model, cfg) of a published recipe, with a tiny network and few patches."""
     small = [*SMALL[version], "model.num_tokens_range=[12,40]", "allow_random_backbone=true"]
-    cfg = command_line.parse(["--config", str(CONFIGS / f"{version}.json"), *small, *words])
+    cfg = options.parse(["--config", str(CONFIGS / f"{version}.json"), *small, *words])
     cfg.low_resolution_training_steps = 10  # token counts begin to vary after the ten steps
     for row in cfg.loss.values():
         for term in row.values():

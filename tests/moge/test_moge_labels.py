@@ -22,9 +22,10 @@ from street_files import degrees, lidar, warnings_in
 from test_moge_train import V2
 
 from common.images import write_image
-from moge import augment, command_line, loss, train, weights
+from moge import augment, loss, train, weights
+from moge import options as command_line
+from moge.agreement import faults_of
 from moge.dataset import open_data, open_replay
-from moge.formats.agreement import faults_of
 from moge.readers import read_instance, write_instance
 from moge.training.loss_table import default_losses, losses_for
 

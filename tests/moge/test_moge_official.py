@@ -8,7 +8,8 @@ from runs import ROOT, metrics, script
 from test_moge_train import SMALL, V1, V2, images  # noqa: F401 - a fixture
 
 from common import config
-from moge import command_line, weights
+from moge import options as command_line
+from moge import weights
 
 CONFIGS = ROOT / "moge" / "configs"
 OUTPUT_OF = {

@@ -8,13 +8,12 @@ import yaml
 from runs import ROOT, checkpoint, metrics, script
 from test_moge_train import TINY, V2, images  # noqa: F401 - a fixture
 
-from common import config
-from common import optim
+from common import config, optim
 from common.command_line import refuse_idle
 from common.log import Logger
 from common.weights import read_weights
 from moge import train, weights
-from moge.command_line import complete, parse
+from moge.options import complete, parse
 from moge.training.loss_table import default_losses, idle_terms_of_version_1
 
 CONFIGS = ROOT / "moge" / "configs"

@@ -27,9 +27,7 @@ from runs import (
     script,
 )
 
-from common import config
-from common import dist
-from common import schedule
+from common import config, dist, schedule
 from common.files.images import read_png16
 from common.images import read_image, write_image
 from moge import eval, infer, train

@@ -10,10 +10,9 @@ from PIL import Image
 from runs import ROOT, call
 from test_mvdiff_data import write_object
 
-from mvdiff import train
+from mvdiff import cache as caches
+from mvdiff import sources, train
 from mvdiff.dataset import MultiViewDataset, open_data
-from mvdiff.formats import cache as caches
-from mvdiff.formats import sources
 from mvdiff.tools import data as tools
 from mvdiff.weights import PARTS, TINY, load_frozen
 

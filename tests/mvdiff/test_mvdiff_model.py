@@ -11,7 +11,6 @@ from runs import ROOT
 from torch import nn
 
 from mvdiff import loss, metrics, train, weights
-from mvdiff.training.validation import score_object
 from mvdiff.model import Frozen, UNet, sample
 from mvdiff.nets.attention import Attention
 from mvdiff.nets.camera import DOMAINS, camera_angles, camera_vectors
@@ -21,6 +20,7 @@ from mvdiff.nets.vae import AutoencoderKL
 from mvdiff.tools import make_tiny
 from mvdiff.training.noise import draw, draw_step
 from mvdiff.training.pipeline import Pipeline
+from mvdiff.training.validation import score_object
 
 VIEWS = 2
 SMALL = {"block_out_channels": (16, 32, 32, 32), "layers_per_block": 1, "norm_num_groups": 8}

@@ -12,8 +12,8 @@ from runs import ROOT, difference, script
 from safetensors.torch import load, load_file, save_file
 from systems import SYSTEMS, tiny_data
 
-from common.images import read_image
 from common import hub
+from common.images import read_image
 from mvdiff import weights
 from mvdiff.nets.vae import AutoencoderKL
 

@@ -14,8 +14,7 @@ from PIL import Image
 from runs import ROOT, call, generated, log_of, metrics, once, run
 from test_mvdiff_model import built
 
-from common import dist
-from common import optim
+from common import dist, optim
 from common.log import Logger
 from common.skips import Skips
 from mvdiff import eval as evaluation

@@ -11,12 +11,11 @@ from test_pi3_own import walk, write_sequence
 from test_pi3_train import NET
 
 from common import data
-from pi3.training import validation
-from pi3 import train
+from pi3 import agreement, train
 from pi3.dataset import Mixture, open_split, unpack
 from pi3.draw import draw_batch
-from pi3.formats import agreement
 from pi3.readers import find_reader, open_reader
+from pi3.training import validation
 
 pytestmark = pytest.mark.usefixtures("run_opencv_once")
 

@@ -9,8 +9,8 @@ import torch.nn.functional as F
 from test_pi3_model import compare, gradients_of, tiny
 from torch._dynamo.testing import CompileCounter
 
-from pi3.command_line import DEFAULTS, parse
 from pi3.dataset import plan
+from pi3.options import DEFAULTS, parse
 from pi3.training.compiling import speed_up
 
 pytestmark = [pytest.mark.slow, pytest.mark.torch_from("2.14")]

@@ -8,8 +8,8 @@ import torch
 from scipy.spatial.transform import Rotation
 from torch import Tensor
 
-from pi3 import loss as losses
 from pi3 import baselines, metrics
+from pi3 import loss as losses
 from pi3.nets.geometry import make_poses, scale_poses, transform, unproject
 from synth import pi3 as pi3_scenes
 from synth.scene import render

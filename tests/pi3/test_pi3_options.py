@@ -9,7 +9,7 @@ from runs import ROOT, metrics, script
 from test_pi3_own import walk, write_sequence
 from test_pi3_train import NET
 
-from pi3.command_line import complete, parse
+from pi3.options import complete, parse
 
 SHORT = "steps=1 workers=0 batch_size=2 data.image_num_range=[2,2] data.resolution=[42,28]".split()
 SHORT += ["val.image_num=2", "data.check=false", "vis_every=0"]

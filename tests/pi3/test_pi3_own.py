@@ -21,9 +21,8 @@ from test_pi3_train import call as run_script
 
 from common.files.images import write_png16
 from common.images import write_image
-from pi3 import train
+from pi3 import agreement, train
 from pi3.dataset import open_split
-from pi3.formats import agreement
 from pi3.infer import usable
 from pi3.model import Pi3
 from pi3.nets.geometry import unproject

@@ -8,15 +8,15 @@ import numpy as np
 import pytest
 import torch
 from repetitions import repetition
-from runs import section, generated, metrics, script
+from runs import generated, metrics, script, section
 from test_pi3_loss import WEIGHTS, make_batch, prediction
 from test_pi3_own import walk, write_colmap
 
 from common import data
 from common.images import write_image
+from pi3 import agreement
 from pi3.dataset import Mixture, unpack
-from pi3.formats import agreement
-from pi3.formats.folder import RGBDFolder, from_opencv
+from pi3.layouts.folder import RGBDFolder, from_opencv
 from pi3.loss import total_loss
 from pi3.model import Pi3X
 from pi3.nets.geometry import make_poses, scale_poses

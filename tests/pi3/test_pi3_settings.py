@@ -16,7 +16,7 @@ from test_pi3_train import WIDTHS
 
 from common.tensors import read_metadata, save_safetensors
 from common.weights import read_weights
-from pi3.formats import agreement
+from pi3 import agreement
 from pi3.inference import refine
 from pi3.model import Pi3, Pi3X
 from pi3.readers import RGBDFolder

@@ -26,23 +26,22 @@ from runs import (
 from test_pi3_data import small_scenes, write, write_folder
 from torch import nn
 
-from common import data
-from common import dist
+from common import data, dist
 from common.images import read_image
 from common.log import Logger
 from common.skips import Skips
 from pi3 import eval as evaluation
 from pi3 import infer as inference
+from pi3 import metrics as metrics_of
 from pi3 import train
 from pi3.dataset import Mixture, open_split, unpack
 from pi3.inference.network import predict
-from pi3.training.validation import depth_pairs, pose_scores, summary, truth_of
-from pi3 import metrics as metrics_of
 from pi3.loss import total_loss
 from pi3.model import Pi3, as_arrays
 from pi3.nets.geometry import make_poses, nearest_rotation, scale_poses, transform, unproject
 from pi3.nets.segformer import SegFormer
 from pi3.readers import RGBDFolder, TartanAir
+from pi3.training.validation import depth_pairs, pose_scores, summary, truth_of
 
 WIDTHS = {"enc_dim": 48, "enc_depth": 1, "enc_heads": 3, "dec_dim": 48, "dec_depth": 2}
 WIDTHS |= {"dec_heads": 3, "head_dim": 48, "head_depth": 1, "head_heads": 3, "point_out": 32}

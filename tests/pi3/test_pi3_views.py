@@ -16,8 +16,8 @@ from test_pi3_own import walk, write_colmap, write_sequence
 from test_pi3_settings import X_WIDTHS, save_x
 
 from common import data
+from pi3 import agreement
 from pi3.dataset import Mixture, prepare
-from pi3.formats import agreement
 from pi3.model import Pi3X
 from pi3.readers import RGBDFolder
 from pi3.training import preserve

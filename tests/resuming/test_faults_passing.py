@@ -15,7 +15,6 @@ from systems import SYSTEMS, tiny_data
 
 from common import checkpoint
 
-
 # ------------------------------------------------------------------------------ data
 
 

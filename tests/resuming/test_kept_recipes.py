@@ -26,7 +26,7 @@ def test_a_released_run_keeps_its_recipe_when_the_shipped_file_changes(version, 
     """It began with the tiny.yaml of its day, whose EMA had no warm-up."""
     script, _, _, *words = released(version)
     words = ["--config", str(ROOT / "moge/configs/tiny.yaml"), *words]
-    assert import_module("moge.command_line").parse(words).ema_warmup
+    assert import_module("moge.options").parse(words).ema_warmup
     runs.script(script, *words, "max_steps=3")
     check_third_step(tmp_path / "home")
     assert config.read(tmp_path / "home/run/config.yaml").ema_warmup is False
@@ -44,7 +44,7 @@ def test_a_released_run_keeps_its_retention(released, tmp_path):
 @pytest.mark.parametrize("name", NAMES)
 def test_a_users_copy_of_a_released_own_yaml_keeps_its_values(name):
     path = HERE / "a23c528" / name / "own.yaml"
-    cfg = import_module(f"{name}.command_line").parse(["--config", str(path), "--init", "small"])
+    cfg = import_module(f"{name}.options").parse(["--config", str(path), "--init", "small"])
     stated = config.read(path)
     stated |= stated.get("small") or {}
     keys = stated.keys() & {"steps", "batch_size", "accumulation", "validate_every", "patience"}

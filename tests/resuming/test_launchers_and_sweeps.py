@@ -37,7 +37,7 @@ def saved_steps(workspace: Path) -> list[int]:
 
 def parse(system: str, *words: str):
     tiny = f"config={ROOT / system}/configs/tiny.yaml"
-    return import_module(f"{system}.command_line").parse([tiny, *words])
+    return import_module(f"{system}.options").parse([tiny, *words])
 
 
 # ------------------------------------------------------------------------------ launchers

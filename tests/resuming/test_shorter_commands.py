@@ -9,7 +9,6 @@ from systems import NAMES, tiny_data
 from test_fine_tuning import DATA
 from test_run_sequences import files_in
 
-
 pytestmark = pytest.mark.expensive
 
 SHORT = "workers=0 log_every=1 batch_size=1 accumulation=1 data.check=false data.replay=0"

@@ -11,9 +11,9 @@ import torch._dynamo
 import torch._functorch.config
 from repetitions import repetition
 
-from stereo.command_line import parse
 from stereo.loss import foundation_stereo_loss
 from stereo.model import FoundationStereo
+from stereo.options import parse
 from stereo.training.compiling import speed_up
 
 pytestmark = pytest.mark.torch_from("2.14")  # older compilers lack the settings used here

@@ -21,7 +21,7 @@ from repetitions import long_only
 
 from common.draw import HEIGHT, TITLE, colorize
 from stereo import baselines
-from stereo.formats.codes import read_disparity
+from stereo.codec import read_disparity
 from stereo.inference.checks import check_pair
 from stereo.model import FoundationStereo, pad, padding
 from stereo.weights import load_model

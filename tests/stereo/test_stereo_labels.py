@@ -13,9 +13,9 @@ from runs import ROOT, script
 from street_files import lidar, warnings_in
 
 from stereo import augment
-from stereo.command_line import parse
 from stereo.dataset import open_data
 from stereo.loss import total_loss
+from stereo.options import parse
 from stereo.readers import list_pairs, read_truth
 from stereo.tools import collage
 

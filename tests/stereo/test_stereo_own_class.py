@@ -11,10 +11,9 @@ from stereo_trees import put
 
 from common import data
 from common.images import read_image, write_image
-from stereo import augment, loss, model
+from stereo import augment, extra_keys, loss, model
 from stereo.dataset import AUGMENTATIONS, StereoDataset, StereoSet
 from stereo.eval import predictor
-from stereo.formats import extra_keys
 from stereo.readers import list_pairs, read_further, read_truth
 from stereo.weights import load_model
 

@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 from runs import ROOT, call, checkpoint, log_of, metrics, script
 
-from stereo import command_line
 from stereo import baselines, export
-from stereo.formats.codes import read_disparity
+from stereo import options
+from stereo.codec import read_disparity
 from stereo.tools.data import textured_pair, write_pair
 from stereo.weights import load_model
 
@@ -105,15 +105,15 @@ def test_trained_weights_do_not_refine_although_their_init_does(place):
     ("words", "iters"), [("train_iters=40", 40), ("train_iters=40 val.iters=3", 3)]
 )
 def test_the_weights_run_with_the_iterations_that_they_have_trained(words, iters):
-    cfg = command_line.parse(words.split())
-    command_line.complete(cfg)
+    cfg = options.parse(words.split())
+    options.complete(cfg)
     assert cfg.val.iters == iters
 
 
 def test_the_weights_decide_the_vit_unless_it_is_typed(tmp_path):
     (tmp_path / "mine.yaml").write_text("model: {vit_size: vitl}")
-    cfg = command_line.parse(["--config", str(tmp_path / "mine.yaml"), "--init", "small"])
-    command_line.complete(cfg)
+    cfg = options.parse(["--config", str(tmp_path / "mine.yaml"), "--init", "small"])
+    options.complete(cfg)
     assert cfg.model.vit_size is None
     with pytest.raises(ValueError, match=r"model\.vit_size"):
-        command_line.complete(command_line.parse(["--init", "small", "model.vit_size=vitl"]))
+        options.complete(options.parse(["--init", "small", "model.vit_size=vitl"]))

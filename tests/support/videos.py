@@ -2,8 +2,8 @@
 
 from fractions import Fraction
 
-import cv2
 import av
+import cv2
 import numpy as np
 
 

@@ -7,8 +7,16 @@ import numpy as np
 import pytest
 
 from synth import shapes
-from synth.scene import cast, pixel_centres, posed_parts, render, sample_points, tracks
-from synth.scene import turn, visible
+from synth.scene import (
+    cast,
+    pixel_centres,
+    posed_parts,
+    render,
+    sample_points,
+    tracks,
+    turn,
+    visible,
+)
 from synth.world import make_camera, make_clip, random_parts, rng_of
 
 SIZE = (72, 96)

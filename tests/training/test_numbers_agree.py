@@ -11,9 +11,9 @@ from short_runs import Tiny
 from systems import NAMES, tiny_data
 
 from common.bars import progress_bar
-from mvdiff.training.validation import summary
 from mvdiff.eval import table as mvdiff_table
 from mvdiff.readers import spread_over_meshes
+from mvdiff.training.validation import summary
 
 INPUTS = {
     "lbm": "demo/clip --grid 2 --no_video",

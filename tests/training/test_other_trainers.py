@@ -19,7 +19,7 @@ from systems import SYSTEMS, tiny_data
 from test_run_sequences import home  # noqa: F401
 
 import lbm.weights
-import stereo.command_line
+import stereo.options
 import stereo.weights
 from common import config
 from common.files.disk import tell_once
@@ -207,7 +207,7 @@ def test_convert_refuses_an_unknown_range(openstereo, tmp_path):
 @pytest.mark.parametrize("words", [[], ["model.max_disp=96"]])
 def test_init_warns_of_an_unknown_range(words, openstereo, capsys):
     cfg = import_module("stereo.train").parse([f"init={openstereo}", *words])
-    stereo.command_line.complete(cfg)
+    stereo.options.complete(cfg)
     assert len(warnings_in(capsys.readouterr().out, "model.max_disp")) == (0 if words else 1)
     assert cfg.model.max_disp == (96 if words else 416)
 

@@ -16,8 +16,8 @@ import stereo.train
 from common import hub, optim
 from common.origins import origins_of
 from common.weights import read_weights
-from moge.training.validation import MEASURES
 from moge.training.sets import measures_of
+from moge.training.validation import MEASURES
 from stereo.model import FoundationStereo
 from stereo.weights import BRANCHES
 

@@ -18,8 +18,8 @@ from tensorboard.plugins.hparams.metadata import (
     parse_session_start_info_plugin_data,
 )
 
-import moge.command_line
 import moge.loss
+import moge.options
 import mvdiff.loss
 from common.log import Logger
 from stereo.readers import list_pairs, read_truth
@@ -62,7 +62,7 @@ def test_a_loss_term_that_one_run_lacks_makes_an_option_differ(tmp_path):
     counts = []
     for number, words in enumerate([[], ["loss.sfm.more.function=edge_loss"]]):
         with Logger(tmp_path / str(number)) as log:
-            log.open(moge.command_line.parse(words), 0, 1, 1)
+            log.open(moge.options.parse(words), 0, 1, 1)
         counts.append(hparams(log.folder)[0]["loss (keys)"])
     assert counts[0] < counts[1]
 

@@ -10,7 +10,7 @@ from common.files import storage
 from common.files.tables import read_pose
 
 from ...nets.camera import AZIMUTHS, VIEWS, normal_rotations
-from ...formats.pictures import ENDINGS, open_picture
+from ...pictures import ENDINGS, open_picture
 
 IMAGE_WIDTH = 1.35  # scene units that an image covers
 # (V, 3, 3): the columns are each camera's right, up and backward axes, in the front camera's axes

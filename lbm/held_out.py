@@ -1,0 +1,167 @@
+"""Videos for validation and evaluation.
+
+They are either a TAP-Vid data set or whole clips in a training format: a folder of Kubric
+sequences, or a user's class FILE.py:NAME.
+"""
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from functools import partial
+from itertools import chain
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from common import dist
+from common.errors import caught
+from common.files import storage
+from common.files.disk import tell_once
+from common.overlap import Image, SampleFiles
+from common.run_data import Opened, RunData
+from common.user_data import is_class
+
+from .dataset import KubricDataset, clips_of, opened_clips, reference_source
+from .readers import (
+    FILES,
+    find_files,
+    frame_ids,
+    list_videos,
+    make_sample,
+    resize_video,
+    sample_first,
+    sample_strided,
+    tapvid_share,
+    within_image,
+)
+from .user_data import Clip
+
+_Samples = Iterator[tuple[str, dict[str, Any]]]
+
+
+class _OpenRoot(str):
+    """A data set path that carries its opened clips, so that `open_clips` does not reopen them.
+
+    It subclasses `str` because all evaluation functions take a path.
+    """
+
+    clips: KubricDataset | None
+
+
+def open_held_out(cfg: Any, root: str | None = None) -> str | None:
+    """Opens the videos at `root` (default: `val.root`). Returns None if neither path is set."""
+    if not (root or cfg.val.root):
+        return None
+    opened = _OpenRoot(root or cfg.val.root)
+    try:
+        opened.clips = open_clips(str(opened), cfg.val.dataset, cfg.model.in_channels)
+    except FileNotFoundError as error:
+        remedy = "correct val.keep" if root else "correct val.root, or set it to null"
+        raise FileNotFoundError(f"{error}; {remedy}") from error
+    return opened
+
+
+def with_held_out(sets: RunData, held_out: str | None) -> RunData:
+    """Registers the validation videos `held_out` in `sets` and returns `sets`."""
+    system, options, root_of = reference_source()
+
+    def open_reference(folder: Path, generated: bool) -> str | None:
+        return open_held_out(sets.cfg, root_of(folder, generated))
+
+    sets_of = lambda root: [opened_videos(root, sets.cfg.val.dataset)]
+    sets.hold_out(held_out, sets_of, (system, options, open_reference))
+    return sets
+
+
+def opened_videos(root: str, dataset: str, option: str = "val.root") -> Opened:
+    """Describes the validation videos at `root` as an `Opened` data set, for `RunData`."""
+    clips = open_clips(root, dataset)
+    if clips is not None:
+        return opened_clips(option, clips)
+    names = partial(video_names, root, dataset)
+    # A TAP-Vid data set has no image files, only the frame IDs stored in its pickles
+    files = SampleFiles(0, lambda: _stored_frames(find_files(root, dataset)))
+    return Opened(option, None, names, names, files=files)
+
+
+def _stored_frames(pickles: list[Path]) -> Iterator[tuple[str, Image]]:
+    for path in filter(Path.is_file, pickles):  # skip packed files, which would be read in full
+        for name, ids in frame_ids(path).items():
+            yield from ((name, it) for it in ids)
+
+
+def open_clips(root: str, dataset: str, channels: int = 3) -> KubricDataset | None:
+    """Returns the clips at `root`, or None for a TAP-Vid data set. Raises if it is neither."""
+    if isinstance(root, _OpenRoot):
+        return root.clips
+    if dataset not in FILES:
+        raise ValueError(f"eval_dataset is '{dataset}', it must be one of {', '.join(FILES)}")
+    if is_class(root):
+        return KubricDataset(root, channels=channels)
+    if channels != 3:
+        remedy = "pass a class as FILE.py:NAME; val.keep=off skips validation on generated clips"
+        raise ValueError(f"{root}: its videos are RGB, but in_channels is {channels}: {remedy}")
+    try:
+        find_files(root, dataset)
+    except FileNotFoundError:
+        with suppress(OSError, ValueError):
+            return KubricDataset(root)
+        raise
+    return None
+
+
+def video_names(root: str, dataset: str) -> Sequence[str]:
+    """Returns the names of the videos. All ranks must call this with the same arguments."""
+    clips = open_clips(root, dataset)
+    return list(chain(*list_videos(root, dataset))) if clips is None else clips.names
+
+
+def rank_share(
+    root: str, dataset: str, query_mode: str, limit: int | None, channels: int = 3
+) -> tuple[int, _Samples]:
+    """Splits the first `limit` videos across ranks, and returns this rank's part.
+
+    Returns the index of this rank's first video and an iterator of (name, sample). Samples are as
+    in `readers.tapvid`, plus the extra keys of a user's class. All ranks must call this with the
+    same arguments.
+    """
+    rank, world = dist.rank(), dist.world_size()
+    clips = open_clips(root, dataset, channels)
+    if clips is None:
+        return tapvid_share(root, dataset, query_mode, rank, world, limit)
+    count = min(limit or len(clips), len(clips))
+    numbers = range(count * rank // world, count * (rank + 1) // world)
+    return numbers.start, _read(clips, numbers, query_mode, channels)
+
+
+def wait_for(root: str) -> None:
+    """Waits a limited time for `root` to reappear if it is missing, as on a flaky network disk."""
+    if not is_class(root):
+        storage.wait_for(root)
+
+
+def _read(dataset: KubricDataset, numbers: range, query_mode: str, channels: int) -> _Samples:
+    clips = clips_of(dataset)
+    for number in numbers:
+        name = dataset.names[number]
+        try:
+            sample = _sample_of(clips.open(name), query_mode, channels)
+        except (OSError, ValueError) as error:  # a bad validation clip must not end the run
+            tell_once(f"WARNING: skipped clip {name}: {caught(error)}")
+            continue
+        yield name, sample
+
+
+def _sample_of(clip: Clip, query_mode: str, channels: int) -> dict[str, Any]:
+    """Returns the sample that `clip` would give after `tools/data.py convert` to a TAP-Vid file."""
+    video: Any = clip.frames(0, clip.coords.shape[1])[..., :channels]
+    points = (clip.coords / video.shape[2:0:-1]).astype(np.float32)
+    visible, known = within_image(clip.coords, ~clip.hidden, clip.known, video.shape[1:3])
+    element = {"video": video, "points": points, "occluded": ~visible, "known": known}
+    sample = make_sample(element, query_mode)
+    if video.shape[-1] == 4:  # `make_sample` keeps and resizes only the RGB channels
+        fourth = resize_video(video[..., 3])[..., :1]
+        sample["video"] = np.concatenate([sample["video"], fourth], -1)
+    choose = sample_first if query_mode == "first" else sample_strided
+    queried, _ = choose(points, ~visible)
+    return sample | clip.select(slice(None), queried)

@@ -1,1 +1,0 @@
-"""Support for dataset.py: the latent cache, user data set classes and label checks."""

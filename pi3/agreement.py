@@ -1,0 +1,342 @@
+"""Do the cameras and depth of a sequence fit together? Points of one view, moved by depth, camera
+matrix and poses, must lie where another view shows them: see common/rgbd/consistency.py.
+
+Files hold poses of two directions and of several kinds of axes, lengths in any unit. Each of them
+is tried, and what is in use must fit best.
+"""
+
+import itertools
+from collections.abc import Callable
+from functools import cache, partial
+
+import numpy as np
+from scipy.spatial.transform import Rotation
+
+from common import verdict
+from common.draw import captioned
+from common.files.disk import tell_once
+from common.rgbd import consistency as fit
+from common.rgbd.consistency import Frames, Match, Reading, View
+from common.verdict import Finding
+
+from . import epipolar
+from .layouts.folder import AXES, DIRECTIONS, SKEW, RGBDFolder, from_opencv, to_opencv
+from .layouts.public import WAI, Hypersim
+from .readers import Reader, depth_flags
+from .user_data import UserClass
+
+SIDE = 168  # pixels, the height of the pictures that are drawn
+QUICK_SIDE = 200  # pixels, of the views for a `glance`
+FIT = 0.15  # where fewer points agree, things that move do not explain it
+NOTHING_FITS = "the views are inconsistent under every pose convention and depth unit"
+POSES_MISFIT = "the poses do not match the images under any convention"
+STRETCHED = "every depth map spans the full range of its dtype, as if each had been normalised"
+UNSURE = "cannot tell whether poses and depth agree: the views overlap too little"
+_TRAFFIC = "the matched points may be on vehicles that move with the camera, which is harmless"
+_SPARSE = "cannot tell whether poses and depth agree: too few of the matched points have depth"
+
+
+# ------------------------------------------------------------------------------ poses
+
+
+def turned(change: Callable[[np.ndarray, np.ndarray], tuple]) -> Callable[[Frames, int], Frames]:
+    """A reading that makes another rotation and place of those of each pose."""
+
+    def pose(view: View) -> dict:
+        matrix = np.eye(4)
+        matrix[:3, :3], matrix[:3, 3] = change(view.pose[:3, :3], view.pose[:3, 3])
+        return {"pose": matrix}
+
+    return fit.each(pose)
+
+
+def w_first(R: np.ndarray, t: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    """The rotation whose quaternion w, x, y, z was read as x, y, z, w."""
+    return Rotation.from_quat(np.roll(Rotation.from_matrix(R).as_quat(), -1)).as_matrix(), t
+
+
+def one_by_one(frames: Frames, count: int) -> Frames:
+    """Each pose is relative to the one before."""
+    if count > 300:
+        raise ValueError("too many frames to read")
+    poses = list(itertools.accumulate((frames(n).pose for n in range(count)), np.matmul))
+    return lambda number: frames(number)._replace(pose=poses[number])
+
+
+CUBE = Rotation.create_group("O").as_matrix().round()  # every rotation by quarters
+MIRRORS = {axis: np.diag([-1.0 if axis == other else 1 for other in "xyz"]) for axis in "yzx"}
+SENSOR = "the poses belong to a sensor that is rotated by 90 or 180 degrees relative to the camera"
+MOVED = "the translations and rotations use different axes"
+POSES = [
+    Reading("the quaternions have w first", turned(w_first)),
+    Reading("the rotations are transposed", turned(lambda R, t: (R.T, t))),
+    Reading("the translation is world-to-camera", turned(lambda R, t: (R, -R @ t))),
+    *[
+        Reading(
+            f"the axes are left-handed, with {axis} mirrored",
+            turned(lambda R, t, M=M: (M @ R @ M, M @ t)),
+        )
+        for axis, M in MIRRORS.items()
+    ],
+    *fit.others("pose", "the poses are"),
+    Reading("each pose is relative to the previous one", one_by_one),
+    *[Reading(MOVED, turned(lambda R, t, Q=Q: (R, Q @ t))) for Q in [*MIRRORS.values(), *CUBE]],
+    *[Reading(SENSOR, turned(lambda R, t, Q=Q: (R @ Q, t))) for Q in CUBE],
+]
+
+
+def forms(reader: Reader) -> list[Reading]:
+    """The poses as they are, and in each other direction and axes that a file may have."""
+
+    def read(direction: str, axes: str) -> Callable[[Frames, int], Frames]:
+        def pose(view: View) -> dict:
+            stored = from_opencv(view.pose, reader.poses, reader.axes)
+            return {"pose": to_opencv(stored, direction, axes)}
+
+        return fit.each(pose)
+
+    words = {"poses": "the poses are ", "axes": "the cameras use the axis convention of "}
+    found = []
+    for form in itertools.product(DIRECTIONS, AXES):
+        options = dict(zip(words, form, strict=True))
+        options = {key: new for key, new in options.items() if new != getattr(reader, key)}
+        faults = [words[key] + new.replace("_", "-") for key, new in options.items()]
+        found.append(Reading(", ".join(faults), read(*form), options))
+    return sorted(found, key=lambda reading: len(reading.options))
+
+
+# ------------------------------------------------------------------------------ sequences
+
+
+def frames_of(reader: Reader, item: int, side: int = fit.SIDE) -> Frames:
+    """The frames of a sequence, each read once. One that cannot be read shows nothing."""
+    numbers = reader.numbers(item)
+
+    @cache
+    def first_posed() -> int:
+        return numbers.index(next(reader.with_poses(item, numbers), numbers[0]))
+
+    @cache
+    def frames(number: int) -> View:
+        try:
+            frame = reader.read(item, numbers[number])
+        except (OSError, ValueError):  # whoever uses it tells
+            if number == first_posed():
+                raise
+            first = frames(first_posed())
+            return first._replace(image=0 * first.image, depth=0 * first.depth)
+        if abs(frame.intrinsics[0, 1]) > SKEW * frame.intrinsics[0, 0]:
+            fault = f"the intrinsics have a skew of more than {SKEW:.0%}, which training ignores"
+            tell_once(f"WARNING: {reader.root}: {fault}: pi3/tools/data.py convert removes it")
+        depth = reader.depth(frame.depth)
+        view = fit.small(frame.image, depth, frame.intrinsics, frame.pose, side)
+        return fit.filled(view, depth)
+
+    return frames
+
+
+def glance(reader: Reader, item: int) -> Finding:
+    """`examine`, but only if a few small views raise a suspicion. It finds large faults only."""
+    count = len(reader.numbers(item))
+    if count < 2:
+        return Finding("")
+    if not reader.has_depth(item):
+        return examine_poses(reader, item)
+    frames = frames_of(reader, item, QUICK_SIDE)
+    matches = fit.find_matches(frames, count, pairs=2, gaps=(1, 4, 16))
+    given, _ = fit.agreeing(frames, matches, posed=True)
+    if given < FIT:
+        return examine(reader, item)
+    if given < verdict.BAD and fit.search(frames, count, matches, [*forms(reader), *POSES])[0]:
+        return examine(reader, item)
+    return Finding("", given, figures=_why_unsure(matches, given))
+
+
+def examine(reader: Reader, item: int) -> Finding:
+    """Whether a sequence's cameras and depth fit, and what fits better."""
+    numbers = reader.numbers(item)
+    if not numbers:
+        return Finding("")
+    if not reader.has_depth(item):
+        return examine_poses(reader, item)
+    stored = reader.read(item, next(reader.with_poses(item, numbers), numbers[0])).depth
+    frames = frames_of(reader, item)
+    poses = [*forms(reader), *POSES]
+    matches = fit.find_matches(frames, len(numbers))
+    given, points = fit.agreeing(frames, matches, posed=True)
+    is_centred = not isinstance(reader, Hypersim)  # many of its lenses are shifted or tilted
+    readings, better, factor = fit.find_faults(frames, len(numbers), matches, poses, is_centred)
+    other, _ = fit.agreeing(better, matches, posed=True)
+    spread = reader.with_poses(item, numbers[:: len(numbers) // 4 + 1])
+    some = [reader.depth(reader.read(item, number).depth) for number in spread]
+    is_stretched = isinstance(reader, RGBDFolder) and reader.is_stretched(item)
+    if is_stretched:
+        readings = [Reading(STRETCHED)]
+    elif fit.fades_into_holes(some) and not verdict.proves(given, other, points):
+        readings = [Reading(fit.FADED)]
+    elif factor != 1:
+        readings.append(other_unit(reader, stored, factor, better, matches))
+    elif fit.is_resized(some) and not verdict.proves(given, other, points):
+        readings = [Reading(fit.RESIZED)]
+    elif len(matches) > 2 and fits_nowhere(better, matches, other):
+        readings = [Reading(NOTHING_FITS)]
+    elif not readings and given >= verdict.GOOD:
+        readings = other_centres(reader, frames, matches, stored.shape)
+    faults = [reading for reading in readings if reading.fault]
+    fault = ", ".join(reading.fault for reading in faults)
+    if _TRAFFIC in fault and (setting := setting_of(reader, faults[:-1])):
+        fault += f". If nothing in the scene moves, the poses are wrong: set {setting}"
+    proven = verdict.proves(given, other, points) and not is_stretched and _TRAFFIC not in fault
+    drawn = picture(frames(0), matches, [frames, better][: 1 + (better is not frames)])
+    unsure = _why_unsure(matches, given)
+    return Finding("", given, fault, setting_of(reader, faults), proven, "", unsure, drawn)
+
+
+def _why_unsure(matches: list[Match], share: float) -> str:
+    """For `Finding.figures`: the reason for an unknown `share`, unless it is a lack of matches."""
+    return _SPARSE if matches and np.isnan(share) else ""
+
+
+def fits_nowhere(frames: Frames, matches: list[Match], share: float) -> bool:
+    """Whether the `share` of points that agree is too small for right data. Where no single pose
+    explains most points, they may lie on things that move, and a little background is enough.
+    """
+    if share < FIT / 2:
+        return True
+    return share < FIT and fit.agreeing(frames, matches, posed=False)[0] >= verdict.BAD
+
+
+def examine_poses(reader: Reader, item: int) -> Finding:
+    """`examine` for a sequence without depth, by the epipolar lines of its poses."""
+    count = len(reader.numbers(item))
+    frames = frames_of(reader, item)
+    matches = fit.find_matches(frames, count, far=0.1)  # small motions fit any poses
+    if not matches:
+        return Finding("")
+    given = epipolar.agreeing(frames, matches)
+    if given >= verdict.GOOD:
+        return Finding("", given)
+    readings = [*forms(reader), *POSES[:3]]  # and the usual slips in writing a pose
+    shares = [epipolar.agreeing(reading.frames(frames, count), matches) for reading in readings]
+    best = readings[int(np.argmax(shares))]
+    if max(shares) < max(verdict.BAD, 1.5 * given):
+        return Finding("", given, POSES_MISFIT if given < FIT else "")
+    proven = verdict.proves(given, max(shares), sum(len(match.p) for match in matches))
+    return Finding("", given, best.fault, setting_of(reader, [best]), proven)
+
+
+def other_centres(
+    reader: RGBDFolder, frames: Frames, matches: list[Match], shape: tuple[int, ...]
+) -> list[Reading]:
+    """A reading with the principal point half a pixel beside, if points of all pairs come nearer to
+    their places so, and a whole pixel is too much. That shows in exact data only.
+    """
+    half = fit.HALF * frames(0).depth.shape[1] / shape[1] * (1 if reader.half_pixel else -1)
+    errors = []
+    for K in (0 * half, half, 2 * half):
+        moved = fit.each(lambda view, K=K: {"intrinsics": view.intrinsics + K})(frames, 0)
+        errors.append(fit.pose_errors(moved, matches, floor=0))
+    if len(matches) < 4 or (np.argmin(errors, 0) != 1).any():
+        return []
+    fault = f"pixel centres lie at {'integer' if reader.half_pixel else 'half-integer'} coordinates"
+    return [Reading(fault, options={"half_pixel": not reader.half_pixel})]
+
+
+def other_unit(
+    reader: Reader, stored: np.ndarray, factor: float, frames: Frames, matches: list[Match]
+) -> Reading:
+    """Depth, or else poses, in the unit that brings depth nearly this factor. frames: with it."""
+    depth = reader.depth(stored)
+    key, scale, power = "pose_scale", getattr(reader, "pose_scale", 1.0), 1
+    if stored.dtype.kind in "iu" and 0.1 < np.median(depth[depth > 0]) * factor < 50:
+        key, scale, power = "depth_scale", reader.depth_scale, -1
+    exact = scale * factor**power
+    units = fit.usual_unit(exact, 0.4)  # that fits as well where a camera moves little
+    other = fit.nearer(frames, (units / exact) ** power)
+    if fit.gain(fit.pose_errors(other, matches), fit.pose_errors(frames, matches)) > 0.2:
+        units = fit.usual_unit(exact)
+    factor = (units / scale) ** power
+    off = f"{max(factor, 1 / factor):.4g} times too {'small' if factor > 1 else 'large'}"
+    # Traffic can mimic even a usual unit of poses, but not millimetres, and not at close range
+    may_be_drive = key == "pose_scale" and 0.1 < factor < 500 and np.median(depth[depth > 0]) > 3
+    is_unusual = factor > 1 and units not in fit.UNITS
+    if (may_be_drive or is_unusual) and frames(matches[0].a).is_scattered:
+        return Reading(f"{_TRAFFIC}; otherwise depth is {off} relative to the poses")
+    is_float_class = isinstance(reader, UserClass) and stored.dtype.kind == "f"
+    if is_float_class and 0.1 < np.median(depth[depth > 0]) * factor < 50 < 1 / factor:
+        remedy = f"divide it by {1 / factor:.4g} in your data set class (float depth is in metres)"
+        return Reading(f"depth is {off} relative to the poses: {remedy}")
+    # The data cannot tell which of the two is in metres
+    if key == "depth_scale":
+        poses = getattr(reader, "pose_scale", 1.0) * factor
+        other = f"if the depth is right, use pose_scale={poses:.4g}"
+    elif stored.dtype.kind in "iu":
+        other = f"if the poses are right, use depth_scale={reader.depth_scale / factor:g}"
+    else:
+        other = "if the poses are right, store the depth in metres"
+    fault = f"depth is {off} relative to the poses (Pi3X needs true metres: {other})"
+    return Reading(fault, options={key: units})
+
+
+def setting_of(reader: Reader, faults: list[Reading]) -> str:
+    """The config keys that correct these faults; "" if the files themselves must be corrected."""
+    if not all(reading.options for reading in faults):
+        return ""
+    options = {key: value for reading in faults for key, value in reading.options.items()}
+    if isinstance(reader, WAI) and options.keys() == {"half_pixel"}:
+        return f"data.wai.half_pixel={options['half_pixel']}"
+    is_class = isinstance(reader, UserClass) and reader.kind == "folder"
+    if not (is_class or isinstance(reader, RGBDFolder)):
+        return ""
+    return " ".join(f"data.folder.{key}={value}" for key, value in options.items())
+
+
+def examine_each(reader: Reader, items: list[int], thorough: int | None = None) -> list[Finding]:
+    """The findings for some sequences. thorough: only so many get more than a `glance`."""
+    findings = []
+    for place, item in enumerate(items):
+        name = f"{reader.root}, sequence {reader.name(item)}"
+        look = examine if thorough is None or place < thorough else glance
+        findings.append(verdict.guard(name, look, reader, item))
+    return findings
+
+
+def check(readers: list[Reader], way_out: str = "data.check=false trains anyway") -> list[str]:
+    """Examine some sequences of each data set. Returns lines for the log; ValueError on proof of a
+    fault, see `verdict.decide`.
+    """
+    lines = []
+    for reader in readers:
+        if reader.left_out:
+            lines.append(f"WARNING: {reader.left_out}")
+        flags = depth_flags(reader)
+        alone = sum(not flag for flag in flags)
+        if alone:
+            counts = f"{alone} of {len(flags)} sequences{verdict.extent(len(flags), len(reader))}"
+            lines.append(f"{reader.root}: {counts} have no depth and supervise only the cameras")
+        findings = verdict.sample(len(reader), partial(examine_each, reader, thorough=1)).values()
+        lines += verdict.decide(findings, way_out)
+        if any(finding.fault for finding in findings):
+            continue
+        shares = [finding.fit for finding in findings if not np.isnan(finding.fit)]
+        other = "epipolar" if alone == len(flags) else "reprojection"
+        unsure = next((finding.figures for finding in findings if finding.figures), UNSURE)
+        result = f"{other} inliers: {np.mean(shares):.0%}" if shares else unsure
+        lines.append(f"{reader.root}: {result}{verdict.extent(len(findings), len(reader))}")
+    return lines
+
+
+def picture(view: View, matches: list[Match], tried: list[Frames]) -> np.ndarray:
+    """Two views, and the second one's colours where the points of the first lie in it, for each
+    reading: where they fit, that is the first view again.
+    """
+    if not matches:
+        return captioned([("no matching views found", view.image)], SIDE)
+    match = max(matches, key=lambda match: len(match.p))
+    images = []
+    for frames in tried:
+        a, b = frames(match.a), frames(match.b)
+        images = images or [(f"frame {match.a}", a.image), (f"frame {match.b}", b.image)]
+        poses = "your poses" if len(images) == 2 else "the suggested fix"
+        images.append((f"warped with {poses}", fit.seen_from(a, b)))
+    return captioned(images, SIDE)

@@ -1,1 +1,0 @@
-"""Support for dataset.py and readers.py: file layouts, user data set classes and label checks."""

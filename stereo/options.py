@@ -1,0 +1,220 @@
+"""The options that all five trainers share, translated to the keys of configs/default.yaml."""
+
+from collections.abc import Callable, Iterator, Sequence
+from fnmatch import fnmatchcase
+from functools import partial
+from pathlib import Path
+
+from torch import nn
+
+from common import command_line, config, schedule
+from common import options as parsing
+from common.command_line import (
+    Idle,
+    add_group,
+    beside,
+    check_choice,
+    check_loss_rows,
+    check_numbers,
+    follows_data,
+    groups_naming,
+    idle_encoder_rate,
+    inherited,
+    inside,
+    is_overridden,
+    number_of,
+    only_entry,
+    path_of,
+    put,
+)
+from common.options import Given, Options, Schema
+from common.weights import ancestor_of
+
+from .dataset import STEREO_AUGMENTATIONS, StereoSet, augmentations
+from .loss import check_losses
+from .model import FoundationStereo
+from .training import initial_term
+from .weights import DEFAULTS, arguments_of, file_of, lacks_range, read_network
+
+_ENCODER = ("feature.stem", "feature.stages")  # the EdgeNeXt
+_AUGMENTATION_OF = {
+    "flip_probability": "flipping",
+    "vertical_flip_probability": "vertical_flipping",
+    "erase_scale": "eraser",
+    "jitter": "jittering",
+}
+_HINTS = {
+    "length": "stereo does not count epochs; --steps sets the length of the schedule",
+    "schedule": "the warm-up and the decay are in the section lr_scheduler, usually in the"
+    " expression lr_scheduler.params.lr_lambda",
+    "ema": "--ema and --ema_decay set the moving average of the weights",
+    "optimizer": "the section optimizer takes a class of torch.optim as optimizer.type, and its"
+    " arguments, such as optimizer.betas",
+    "exclude": "data.datasets.0.exclude lists the pairs to skip",
+    "scored": "val.pairs limits the number of validation pairs",
+    "size": "data.image_sizes lists the crops as [width, height]",
+    "augmentation": "data.image_augmentation lists the augmentations",
+    "pretrained": "cnn_checkpoint and vit_checkpoint set the encoders' pretrained weights",
+}
+
+
+def parse(words: list[str], doc: str | None = None) -> Options:
+    cfg = parsing.parse(words, doc or "", SCHEMA)
+    check_choice(cfg, "bn", (None, "train", "sync", "frozen"))  # GPUs always share the statistics
+    check_choice(cfg, "loss.*.params.loss_type", ("smooth_l1", "l1"))
+    check_choice(cfg, "loss.*.params.gamma_mode", ("plain", "adjusted"))
+    check_losses(cfg.loss, cfg.train_iters)
+    schedule.check_schedule(cfg.lr_scheduler, len(cfg.optimizer.params), cfg.steps)
+    return cfg
+
+
+def complete(cfg: Options, say: Callable[[str], None] = print) -> None:
+    """In a new run, fills in the options that the initial weights decide, and a missing loss."""
+    _refuse_replaced_rates(cfg)
+    initial_term.add_if_missing(cfg, say)
+    if cfg.init:
+        _adopt_weights(cfg, say)
+    if cfg.is_chosen("train_iters") and not cfg.is_chosen("val.iters"):
+        cfg.val.iters = max(cfg.val.iters, cfg.train_iters)  # the weights are run with these
+
+
+def _adopt_weights(cfg: Options, say: Callable[[str], None]) -> None:
+    weights, about = read_network(cfg.init)
+    stored = arguments_of(weights, about, file_of(cfg.init))
+    if lacks_range(about, stored) and not cfg.last_given("model.max_disp"):
+        say(f"WARNING: {cfg.init} stores no search range: set model.max_disp as in its training")
+    if cfg.is_chosen("model.vit_size") and cfg.model.vit_size != stored["vit_size"]:
+        sizes = f"is {cfg.model.vit_size or 'null'}, but {stored['vit_size'] or 'null'}"
+        if cfg.is_typed("model.vit_size"):
+            raise ValueError(f"model.vit_size {sizes} in {cfg.init}: omit the option")
+        say(f"model.vit_size {sizes} in {cfg.init}: using the latter")  # the file may serve others
+    cfg.adopt("model", stored)
+    cfg.model.vit_size = stored["vit_size"]
+
+    before = cfg.val.iters  # validate as the initial weights were validated
+    cfg.adopt("val", {"iters": about.get("inference", {}).get("iters", before)})
+    if cfg.val.iters != before:
+        say(f"val.iters is {cfg.val.iters}, from the weights")
+
+
+def _refuse_replaced_rates(cfg: Options) -> None:
+    """Unlike `refuse_idle`, this also refuses a typed rate that repeats the config's."""
+    if config.find(cfg, "lr_scheduler.type") != "OneCycleLR":
+        return
+    peak = cfg.lr_scheduler.params.max_lr
+    for option in cfg.given:
+        is_rate = option.key == "encoder_lr" or fnmatchcase(option.key, "optimizer.params.*.lr")
+        if option.typed and is_rate and number_of(option) != peak:
+            reason = f"OneCycleLR gives every group lr_scheduler.params.max_lr, {peak:g}"
+            raise ValueError(f"--{option.key} has no effect because {reason}")
+
+
+def _translate(cfg: Options) -> None:
+    check_loss_rows(cfg)
+    command_line.check_sections(cfg)
+    if "type" not in cfg.optimizer:
+        raise ValueError("the optimizer has no type: set one, as in optimizer.type=AdamW")
+    data = cfg.last_given("data.root")
+    if data and not is_overridden(cfg, data, "data.datasets"):
+        _set_data(cfg, data)
+    val = cfg.last_given("val.root")
+    if val and not is_overridden(cfg, val, "val.datasets"):
+        _set_val(cfg, val)
+    rate = cfg.last_given("encoder_lr")
+    if rate and not is_overridden(cfg, rate, "optimizer.params"):
+        patterns = [f"{name}.*" for name in _ENCODER]
+        for group in groups_naming(cfg, _ENCODER) or [add_group(cfg, patterns)]:
+            put(cfg, rate, f"optimizer.params.{group}.lr", number_of(rate))
+    if cfg.amp == "on":
+        cfg.amp = cfg.amp_dtype or "on"
+    check_numbers(cfg, "data.max_disparity", *(["val.pairs"] if cfg.val.datasets else []))
+
+
+def _set_data(cfg: Options, data: Given) -> None:
+    key = only_entry(cfg, data, {"name": "own"}) + ".path"
+    if is_overridden(cfg, data, key):
+        return
+    former = beside(str(config.find(cfg, key)), "val")
+    root = _part(path_of(data), "train")
+    put(cfg, data, key, root)
+    if not follows_data(cfg, data, former):
+        return
+    entry = cfg.val.datasets[0] if cfg.val.datasets else {"name": "own"}
+    if entry.get("path", "") is None and key == "data.datasets.0.path":
+        return  # `open_held_out` looks beside the first training set
+    held_out = Path(root).name == "train" and inside(beside(root, "") or ".", "val")
+    put(cfg, data, "val.datasets", [entry | {"path": held_out}] if held_out else [])
+
+
+def _set_val(cfg: Options, val: Given) -> None:
+    if val.value is None:
+        put(cfg, val, "val.datasets", [])
+    else:
+        key = only_entry(cfg, val, {"name": "own"})
+        put(cfg, val, f"{key}.path", _part(path_of(val), "val"))
+
+
+def _part(root: str, name: str) -> str:
+    """Returns the subfolder `name` of `root` if `root` has both train/ and val/, else `root`.
+
+    `convert --val` writes that layout.
+    """
+    parts = {part: inside(root, part) for part in ("train", "val")}
+    return str(parts[name]) if all(parts.values()) else root
+
+
+def idle_options(
+    cfg: Options, model: FoundationStereo, sources: Sequence[StereoSet]
+) -> Iterator[Idle]:
+    """Yields (option patterns, reason) for options that have no effect. See `refuse_idle`."""
+    yield from idle_encoder_rate(cfg, nn.ModuleList(map(model.get_submodule, _ENCODER)))
+    yield from command_line.idle_in_groups(cfg, model)
+    yield from command_line.idle_in_schedule(cfg.lr_scheduler)
+    yield from command_line.idle_losses(cfg, {it.label_type for it in sources})
+    yield from _idle_in_data(cfg, sources)
+    for label, row in cfg.loss.items():
+        for name, term in row.items():
+            if term["function"] == "foundation_stereo_loss" and cfg.train_iters == 1:
+                reason = "it weights the iterations, and train_iters is 1"
+                yield f"loss.{label}.{name}.params.gamma*", reason
+    if cfg.amp != cfg.amp_dtype:
+        yield "amp_dtype", f"amp is {cfg.amp}"
+    if all(group.get("weight_decay") == 0 for group in cfg.optimizer.params):
+        yield "optimizer.no_decay_1d", "weight_decay is 0"
+
+
+def _idle_in_data(cfg: Options, sources: Sequence[StereoSet]) -> Iterator[Idle]:
+    for number, entry in enumerate(cfg.data.datasets):
+        if entry.get("weight") == 0 and not cfg.is_typed(f"data.datasets.{number}.weight"):
+            yield f"data.datasets.{number}.path", f"data.datasets.{number}.weight is 0"
+    used = {name for it in sources for name in it.augment}
+    if cfg.data.replay:  # its samples follow the options under `data`
+        used |= augmentations(cfg.data.image_augmentation or [], cfg.data.stereo_augmentation)
+    else:
+        yield from command_line.overridden_by_sets(cfg)
+    for key, name in _AUGMENTATION_OF.items():
+        if name not in used:
+            yield f"data.{key}", f"data.image_augmentation has no {name}"
+    is_ever_on = any(it.value for it in cfg.given if it.key == "data.stereo_augmentation")
+    if used & set(STEREO_AUGMENTATIONS) and not is_ever_on:
+        reason = "it only adds to data.image_augmentation: remove augmentations there"
+        yield "data.stereo_augmentation", reason
+    if cfg.data.image_sizes:
+        yield "data*.aspect_ratio_range", "data.image_sizes is not null"
+
+
+def _required(cfg: Options) -> list[str]:
+    sizes = ["model.hidden_dims", "model.cnn_dims", "model.cnn_depths"]
+    return inherited(cfg, ["image_augmentation"]) + sizes
+
+
+SCHEMA = Schema(
+    DEFAULTS,
+    _translate,
+    shorthands=("data.root", "val.root", "encoder_lr"),
+    free=("data.datasets", "val.datasets", "loss", "optimizer", "lr_scheduler"),
+    counts=("train_iters", "val.iters"),
+    required=_required,
+    answers=_HINTS,
+    ancestor_of=partial(ancestor_of, folder=Path(__file__).parent),
+)
