@@ -15,7 +15,7 @@ import numpy as np
 
 from common import verdict
 from common.errors import plural
-from common.files.depth import has_far_plane
+from common.files.depth import far_plane
 from common.rgbd import consistency as fit
 from common.verdict import Finding
 
@@ -173,7 +173,7 @@ def faults_of(depth: np.ndarray) -> list[str]:
     is_far = codes[-1] > np.median(others) + 500  # 1.3 times
     if is_far and counts[-1] > 0.02 * counts.sum() and are_holes(depth):
         faults.append("the largest depth seems to mark unknown pixels, instead of 0")
-    elif has_far_plane(depth):
+    elif far_plane(depth).any():
         remedy = "it is trained as a surface, so leave out these scenes, or convert your own"
         remedy += " folders with a --max_depth below it"
         faults.append(f"the largest depth seems to be the sky at a far plane: {remedy}")

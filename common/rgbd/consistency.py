@@ -16,6 +16,7 @@ import numpy as np
 
 from .. import verdict
 from ..errors import plural
+from ..files.cameras import other_size
 
 SIDE = 320  # longer side, in pixels, of the images in which keypoints are detected
 EDGES = 160  # image width, in pixels, at which edges and planes are analysed
@@ -564,18 +565,6 @@ def normalised(view: View) -> np.ndarray:
     """A view's intrinsics in units of its width and height."""
     height, width = view.depth.shape
     return (view.intrinsics + HALF) / [[width], [height], [1]]
-
-
-def other_size(K: np.ndarray) -> float | None:
-    """Returns the ratio of the image size that K was calibrated for to the actual image size.
-
-    K (3, 3) is normalized by the actual size. The ratio is inferred from the principal point.
-    Returns None if that point is near the centre, or is off by different factors in x and y.
-    """
-    x, y = 2 * K[0, 2], 2 * K[1, 2]
-    if min(x, y) <= 0 or abs(np.log(x / y)) > 0.1 or abs(np.log(x * y) / 2) < 0.1:
-        return None
-    return float(np.sqrt(x * y))
 
 
 def resized(view: View) -> dict:

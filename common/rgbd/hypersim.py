@@ -25,7 +25,8 @@ from ..files.depth import NEEDS_H5PY, decode_floats, in_metres
 from ..files.images import read_image
 from ..files.index import InScenes, Listing
 from ..files.storage import until_changed
-from .frames import Frame, Reader, list_pairs, without_skew
+from .folder import list_pairs, without_skew
+from .frames import Frame, Reader
 
 _SOURCE = "https://raw.githubusercontent.com/apple/ml-hypersim/main"
 _CAMERAS = Path("contrib/mikeroberts3000/metadata_camera_parameters.csv")

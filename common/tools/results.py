@@ -29,7 +29,7 @@ from typing import Any
 
 import torch
 
-from .. import config, dist, system
+from .. import config, dist, system, weights
 from ..files.disk import replacing
 from ..files.outputs import check_file
 from ..files.tables import escaped
@@ -215,6 +215,17 @@ def write_results(path: str | Path, content: dict, rows: list[dict]) -> None:
 
 def _cell(value: object) -> object:
     return escaped(str(value)) if isinstance(value, str | Path) else value
+
+
+def what_was_scored(args: Namespace) -> dict[str, Any]:
+    """Returns the keys that the JSON of every eval.py has, for its options `args`.
+
+    weights: their name or file. step: of the run, and averaged: whether they are its moving
+    average; both are None unless the weights are in a run's folder.
+    """
+    name = getattr(args, "unet", None) or args.checkpoint
+    data = args.data or getattr(args, "config", None)
+    return weights.identity(name) | {"data": data, "options": vars(args)}
 
 
 def report(out: Path | None, content: dict, rows: list[dict], compared: dict | None) -> None:
