@@ -84,9 +84,6 @@ def add_lora(
     )
     if unmatched:
         line += f"\nWARNING: lora_layers: no linear layer's name matches {', '.join(unmatched)}"
-    if norms and batch_statistics:
-        fault = "BatchNorm uses batch statistics in training but stale ones at inference"
-        line += f"\nWARNING: {fault}; `bn: frozen` uses running statistics in both"
     return line
 
 

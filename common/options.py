@@ -384,8 +384,6 @@ def parse(words: Sequence[str], doc: str, schema: Schema) -> Options:
             path = _locate(text, schema)
             files.pop(path, None)  # a file that is named again wins again
             files[path] = config.read(path, partial(keep_as_written, option_of=option_of))
-            if not files[path] and os.environ.get("RANK", "0") == "0":
-                print(f"WARNING: config file {path} is empty")
         else:
             typed.append((key, _typed_value(key, text, defaults)))
     cfg = build(schema, files, typed)

@@ -98,14 +98,11 @@ def save_ids(copy: Path, images: Iterable[tuple[str, Image | None]]) -> None:
     images: (sample name, original image) pairs. Samples that are not listed keep their IDs.
     """
     numbers = _read(copy)
-    try:
-        for name, image in images:
-            numbers.pop(name, None)
-            if found := image and id_of(image):
-                numbers[name] = found[0] * 2**32 + found[1]
-        write_whole(copy / IDS_FILE, [json.dumps(numbers, sort_keys=True).encode()])
-    except OSError as error:
-        tell_once(f"WARNING: {copy}: cannot record which images it was made from: {error}")
+    for name, image in images:
+        numbers.pop(name, None)
+        if found := image and id_of(image):
+            numbers[name] = found[0] * 2**32 + found[1]
+    write_whole(copy / IDS_FILE, [json.dumps(numbers, sort_keys=True).encode()])
 
 
 def _read(copy: Path) -> dict[str, int]:

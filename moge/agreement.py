@@ -17,16 +17,13 @@ from common import verdict
 from common.errors import plural
 from common.files.depth import far_plane
 from common.rgbd import consistency as fit
+from common.rgbd.folder import METRES
 from common.verdict import Finding
 
 from .draw import normals_of, unproject
 from .readers import CONFIRM_CAMERA
 from .user_data import Instances, open_instances
 
-METRES = (0.1, 500.0)  # where the median depth of a scene may lie,
-USUAL = (0.3, 15.0)  # and where that of most lies
-KINECT = 0.00289  # 1 / m: the first Kinect and its like step by this times the square of the depth
-REACH = 10  # metres that it measures
 RUN = 4  # neighbours that are drawn together, as frames of a film tell more than single images
 RUNS = 6
 HINTS = {fit.DISTANCES: " (data.py convert --distance reads such maps)"}
@@ -174,9 +171,7 @@ def faults_of(depth: np.ndarray) -> list[str]:
     if is_far and counts[-1] > 0.02 * counts.sum() and are_holes(depth):
         faults.append("the largest depth seems to mark unknown pixels, instead of 0")
     elif far_plane(depth).any():
-        remedy = "it is trained as a surface, so leave out these scenes, or convert your own"
-        remedy += " folders with a --max_depth below it"
-        faults.append(f"the largest depth seems to be the sky at a far plane: {remedy}")
+        faults.append("the largest depth is the sky at a far plane: convert the frames again")
     return faults
 
 
@@ -190,39 +185,3 @@ def are_holes(depth: np.ndarray) -> bool:
     step = min(0.1, 12 / len(depth))  # by how much the depth of a floor changes within a few pixels
     leads_up = depth[around] > (1 - step) * depth.max()
     return patches > 8 and leads_up.sum() < 0.05 * around.sum()
-
-
-def other_units(stored: np.ndarray, scale: float) -> str:
-    """What speaks for depth in another unit than `scale` of them a metre, in words; mostly none."""
-    for step in (10, 5):
-        if scale == 1000 and not (stored % step).any():
-            reason = f"every depth is a multiple of {step}"
-            return f"{reason}: if it is millimetres x {step}, pass --depth_scale {step * 1000}"
-    middle = float(np.median(stored))
-    if USUAL[0] < middle / scale < USUAL[1]:
-        return ""
-    found = f"the median depth is {middle / scale:.3g} m"
-    for unit in fit.UNITS:
-        if unit >= 100 and unit != scale and USUAL[0] < middle / unit < USUAL[1]:
-            found += f", or {middle / unit:.3g} m with --depth_scale {unit:g}"
-    return found
-
-
-def kinect_units(codes: np.ndarray) -> float | None:
-    """How many units of a 16-bit depth map are a metre, by the steps between its values if a Kinect
-    made it, else None. A road has such steps, too, from row to row: so the units must be usual
-    ones, and the depth within a Kinect's reach.
-    """
-    values = np.unique(codes[(codes > 0) & (codes < 65535)]).astype(np.float64)
-    steps = np.diff(values)
-    coarse = steps > 4 * steps.min(initial=np.inf)  # of the others, most of a step is rounding
-    if coarse.sum() < 20:
-        return None
-    units = KINECT * values[1:][coarse] ** 2 / steps[coarse]
-    low, middle, high = np.quantile(units, (0.25, 0.5, 0.75))
-    if high > 1.3 * low or fit.usual_unit(middle, 0.15) not in fit.UNITS:
-        return None
-    expected = KINECT * values[1:] ** 2 / middle
-    if np.median((steps / expected)[expected > 4 * steps.min()]) < 0.7:  # a few gaps in other depth
-        return None
-    return float(middle) if values[-1] < 1.5 * REACH * middle else None

@@ -1,8 +1,8 @@
 """Do the cameras and depth of a sequence fit together? Points of one view, moved by depth, camera
 matrix and poses, must lie where another view shows them: see common/rgbd/consistency.py.
 
-Files hold poses of two directions and of several kinds of axes, lengths in any unit. Each of them
-is tried, and what is in use must fit best.
+Files hold poses of two directions and of several kinds of axes, lengths in any unit. Those that
+an option can select are tried, and what is in use must fit best.
 """
 
 import itertools
@@ -10,17 +10,16 @@ from collections.abc import Callable
 from functools import cache, partial
 
 import numpy as np
-from scipy.spatial.transform import Rotation
 
 from common import verdict
 from common.draw import captioned
-from common.files.disk import tell_once
+from common.files.depth import default_scale
 from common.rgbd import consistency as fit
 from common.rgbd.consistency import Frames, Match, Reading, View
 from common.verdict import Finding
 
 from . import epipolar
-from .layouts.folder import AXES, DIRECTIONS, SKEW, RGBDFolder, from_opencv, to_opencv
+from .layouts.folder import AXES, DIRECTIONS, RGBDFolder, from_opencv, to_opencv
 from .layouts.public import WAI, Hypersim
 from .readers import Reader, depth_flags
 from .user_data import UserClass
@@ -39,50 +38,8 @@ _SPARSE = "cannot tell whether poses and depth agree: too few of the matched poi
 # ------------------------------------------------------------------------------ poses
 
 
-def turned(change: Callable[[np.ndarray, np.ndarray], tuple]) -> Callable[[Frames, int], Frames]:
-    """A reading that makes another rotation and place of those of each pose."""
-
-    def pose(view: View) -> dict:
-        matrix = np.eye(4)
-        matrix[:3, :3], matrix[:3, 3] = change(view.pose[:3, :3], view.pose[:3, 3])
-        return {"pose": matrix}
-
-    return fit.each(pose)
-
-
-def w_first(R: np.ndarray, t: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-    """The rotation whose quaternion w, x, y, z was read as x, y, z, w."""
-    return Rotation.from_quat(np.roll(Rotation.from_matrix(R).as_quat(), -1)).as_matrix(), t
-
-
-def one_by_one(frames: Frames, count: int) -> Frames:
-    """Each pose is relative to the one before."""
-    if count > 300:
-        raise ValueError("too many frames to read")
-    poses = list(itertools.accumulate((frames(n).pose for n in range(count)), np.matmul))
-    return lambda number: frames(number)._replace(pose=poses[number])
-
-
-CUBE = Rotation.create_group("O").as_matrix().round()  # every rotation by quarters
-MIRRORS = {axis: np.diag([-1.0 if axis == other else 1 for other in "xyz"]) for axis in "yzx"}
-SENSOR = "the poses belong to a sensor that is rotated by 90 or 180 degrees relative to the camera"
-MOVED = "the translations and rotations use different axes"
-POSES = [
-    Reading("the quaternions have w first", turned(w_first)),
-    Reading("the rotations are transposed", turned(lambda R, t: (R.T, t))),
-    Reading("the translation is world-to-camera", turned(lambda R, t: (R, -R @ t))),
-    *[
-        Reading(
-            f"the axes are left-handed, with {axis} mirrored",
-            turned(lambda R, t, M=M: (M @ R @ M, M @ t)),
-        )
-        for axis, M in MIRRORS.items()
-    ],
-    *fit.others("pose", "the poses are"),
-    Reading("each pose is relative to the previous one", one_by_one),
-    *[Reading(MOVED, turned(lambda R, t, Q=Q: (R, Q @ t))) for Q in [*MIRRORS.values(), *CUBE]],
-    *[Reading(SENSOR, turned(lambda R, t, Q=Q: (R @ Q, t))) for Q in CUBE],
-]
+# Poses of a neighbouring frame fit too well to be found by the share of inliers alone
+LAGGING = fit.others("pose", "the poses are")
 
 
 def forms(reader: Reader) -> list[Reading]:
@@ -125,9 +82,6 @@ def frames_of(reader: Reader, item: int, side: int = fit.SIDE) -> Frames:
                 raise
             first = frames(first_posed())
             return first._replace(image=0 * first.image, depth=0 * first.depth)
-        if abs(frame.intrinsics[0, 1]) > SKEW * frame.intrinsics[0, 0]:
-            fault = f"the intrinsics have a skew of more than {SKEW:.0%}, which training ignores"
-            tell_once(f"WARNING: {reader.root}: {fault}: pi3/tools/data.py convert removes it")
         depth = reader.depth(frame.depth)
         view = fit.small(frame.image, depth, frame.intrinsics, frame.pose, side)
         return fit.filled(view, depth)
@@ -145,9 +99,7 @@ def glance(reader: Reader, item: int) -> Finding:
     frames = frames_of(reader, item, QUICK_SIDE)
     matches = fit.find_matches(frames, count, pairs=2, gaps=(1, 4, 16))
     given, _ = fit.agreeing(frames, matches, posed=True)
-    if given < FIT:
-        return examine(reader, item)
-    if given < verdict.BAD and fit.search(frames, count, matches, [*forms(reader), *POSES])[0]:
+    if given < verdict.BAD:
         return examine(reader, item)
     return Finding("", given, figures=_why_unsure(matches, given))
 
@@ -161,7 +113,7 @@ def examine(reader: Reader, item: int) -> Finding:
         return examine_poses(reader, item)
     stored = reader.read(item, next(reader.with_poses(item, numbers), numbers[0])).depth
     frames = frames_of(reader, item)
-    poses = [*forms(reader), *POSES]
+    poses = [*forms(reader), *LAGGING]
     matches = fit.find_matches(frames, len(numbers))
     given, points = fit.agreeing(frames, matches, posed=True)
     is_centred = not isinstance(reader, Hypersim)  # many of its lenses are shifted or tilted
@@ -170,6 +122,9 @@ def examine(reader: Reader, item: int) -> Finding:
     spread = reader.with_poses(item, numbers[:: len(numbers) // 4 + 1])
     some = [reader.depth(reader.read(item, number).depth) for number in spread]
     is_stretched = isinstance(reader, RGBDFolder) and reader.is_stretched(item)
+    # Fitted poses show how many points could agree. The rest may lie on things that move
+    fitted = fit.agreeing(better, matches, posed=False)[0] if other < verdict.BAD else 0.0
+    blames_poses = len(matches) > 2 and fitted >= (verdict.BAD if other < FIT else verdict.GOOD)
     if is_stretched:
         readings = [Reading(STRETCHED)]
     elif fit.fades_into_holes(some) and not verdict.proves(given, other, points):
@@ -178,8 +133,8 @@ def examine(reader: Reader, item: int) -> Finding:
         readings.append(other_unit(reader, stored, factor, better, matches))
     elif fit.is_resized(some) and not verdict.proves(given, other, points):
         readings = [Reading(fit.RESIZED)]
-    elif len(matches) > 2 and fits_nowhere(better, matches, other):
-        readings = [Reading(NOTHING_FITS)]
+    elif blames_poses or (len(matches) > 2 and other < FIT / 2):
+        readings = [Reading(POSES_MISFIT if blames_poses else NOTHING_FITS)]
     elif not readings and given >= verdict.GOOD:
         readings = other_centres(reader, frames, matches, stored.shape)
     faults = [reading for reading in readings if reading.fault]
@@ -187,6 +142,7 @@ def examine(reader: Reader, item: int) -> Finding:
     if _TRAFFIC in fault and (setting := setting_of(reader, faults[:-1])):
         fault += f". If nothing in the scene moves, the poses are wrong: set {setting}"
     proven = verdict.proves(given, other, points) and not is_stretched and _TRAFFIC not in fault
+    proven |= fault == POSES_MISFIT and other < FIT and verdict.proves(other, fitted, points)
     drawn = picture(frames(0), matches, [frames, better][: 1 + (better is not frames)])
     unsure = _why_unsure(matches, given)
     return Finding("", given, fault, setting_of(reader, faults), proven, "", unsure, drawn)
@@ -195,15 +151,6 @@ def examine(reader: Reader, item: int) -> Finding:
 def _why_unsure(matches: list[Match], share: float) -> str:
     """For `Finding.figures`: the reason for an unknown `share`, unless it is a lack of matches."""
     return _SPARSE if matches and np.isnan(share) else ""
-
-
-def fits_nowhere(frames: Frames, matches: list[Match], share: float) -> bool:
-    """Whether the `share` of points that agree is too small for right data. Where no single pose
-    explains most points, they may lie on things that move, and a little background is enough.
-    """
-    if share < FIT / 2:
-        return True
-    return share < FIT and fit.agreeing(frames, matches, posed=False)[0] >= verdict.BAD
 
 
 def examine_poses(reader: Reader, item: int) -> Finding:
@@ -216,7 +163,7 @@ def examine_poses(reader: Reader, item: int) -> Finding:
     given = epipolar.agreeing(frames, matches)
     if given >= verdict.GOOD:
         return Finding("", given)
-    readings = [*forms(reader), *POSES[:3]]  # and the usual slips in writing a pose
+    readings = forms(reader)
     shares = [epipolar.agreeing(reading.frames(frames, count), matches) for reading in readings]
     best = readings[int(np.argmax(shares))]
     if max(shares) < max(verdict.BAD, 1.5 * given):
@@ -247,9 +194,10 @@ def other_unit(
 ) -> Reading:
     """Depth, or else poses, in the unit that brings depth nearly this factor. frames: with it."""
     depth = reader.depth(stored)
+    depth_scale = reader.depth_scale or default_scale(stored)
     key, scale, power = "pose_scale", getattr(reader, "pose_scale", 1.0), 1
     if stored.dtype.kind in "iu" and 0.1 < np.median(depth[depth > 0]) * factor < 50:
-        key, scale, power = "depth_scale", reader.depth_scale, -1
+        key, scale, power = "depth_scale", depth_scale, -1
     exact = scale * factor**power
     units = fit.usual_unit(exact, 0.4)  # that fits as well where a camera moves little
     other = fit.nearer(frames, (units / exact) ** power)
@@ -271,7 +219,7 @@ def other_unit(
         poses = getattr(reader, "pose_scale", 1.0) * factor
         other = f"if the depth is right, use pose_scale={poses:.4g}"
     elif stored.dtype.kind in "iu":
-        other = f"if the poses are right, use depth_scale={reader.depth_scale / factor:g}"
+        other = f"if the poses are right, use depth_scale={depth_scale / factor:g}"
     else:
         other = "if the poses are right, store the depth in metres"
     fault = f"depth is {off} relative to the poses (Pi3X needs true metres: {other})"

@@ -132,9 +132,7 @@ class WAI(Scenes):
             for name in self.masks or ():
                 key = frame_key(meta, name)
                 if key not in frame and (key or name != SURFACE):
-                    fault = f"frames of {self.dataset(item)} have no mask {name}, so they keep"
-                    remedy = f"see frame_modalities in {self.file} for the names"
-                    storage.tell_once(f"WARNING: {fault} the depth outside it: {remedy}")
+                    raise ValueError(f"a frame has no mask {name}: name one of frame_modalities")
             return file, paths(*self.depths)[0], paths(*masks), paths("skymask")
 
     def inputs(self, item: int, number: int) -> list[Path]:

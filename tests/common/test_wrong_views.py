@@ -4,7 +4,6 @@ import cv2
 import numpy as np
 import pytest
 from repetitions import one_of
-from scipy.spatial.transform import Rotation
 from test_pi3_own import HEIGHT, WIDTH, walk
 
 from common.images import read_image
@@ -28,14 +27,6 @@ def scene() -> tuple[list[View], list[fit.Match]]:
     return views, fit.find_matches(views.__getitem__, len(views))
 
 
-def quaternion_first(pose: np.ndarray) -> np.ndarray:
-    """A pose whose quaternion was written w, x, y, z and read x, y, z, w."""
-    wrong = pose.copy()
-    read = np.roll(Rotation.from_matrix(pose[:3, :3]).as_quat(), 1)
-    wrong[:3, :3] = Rotation.from_quat(read).as_matrix()
-    return wrong
-
-
 def along(views: list[View]) -> list[View]:
     return [view._replace(depth=view.depth * LENGTHS) for view in views]
 
@@ -57,7 +48,6 @@ def each(**changes):
     ]
 
 
-MIRROR = np.diag([1, -1, 1, 1])
 SIGHT = {  # what is wrong with depth and cameras, and how it is named
     "the maps contain distances from the camera": along,
     "the maps contain disparities or inverse depth": each(depth=fit.inverse),
@@ -69,8 +59,6 @@ SIGHT = {  # what is wrong with depth and cameras, and how it is named
 }
 POSES = {
     "the poses are world-to-camera": each(pose=np.linalg.inv),
-    "the quaternions have w first": each(pose=quaternion_first),
-    "the axes are left-handed, with y mirrored": each(pose=lambda pose: MIRROR @ pose @ MIRROR),
     "the poses are from 2 frames later": later("pose", 2),
 }
 
@@ -86,7 +74,7 @@ def test_the_cause_is_named(scene, fault):
     views, matches = scene
     reader = RGBDFolder.__new__(RGBDFolder)
     reader.poses, reader.axes = "camera_to_world", "opencv"
-    poses = [*pi3.forms(reader), *pi3.POSES]
+    poses = [*pi3.forms(reader), *pi3.LAGGING]
     wrong = (SIGHT | POSES)[fault](views)
     assert named(wrong, matches, poses)[0].startswith(fault)
     if fault in SIGHT:  # without poses, too
@@ -98,7 +86,7 @@ def test_the_cause_is_named_where_poses_are_a_little_off(scene):
     """That another scale of the poses fits a little better hides nothing."""
     views, matches = scene
     nearer = fit.nearer(along(views).__getitem__, 1.08)
-    readings, *_ = fit.find_faults(nearer, len(views), matches, [fit.Reading(""), *pi3.POSES])
+    readings, *_ = fit.find_faults(nearer, len(views), matches, [fit.Reading(""), *pi3.LAGGING])
     assert [reading.fault for reading in readings] == [fit.DISTANCES]
 
 
