@@ -1,30 +1,25 @@
 """Generate clips with exact tracks from photos: cut-outs move, rotate, scale and bend in front of a
 background that shakes like hand-held footage.
 
-python lbm/tools/collage.py OUT --photos FOLDER FOLDER --clips 500
+python -m synth.collage lbm OUT --photos FOLDER FOLDER --clips 500
 
 A clip of the default 10 frames of 256 x 192 pixels takes 1 s of CPU time.
 """
 
-import sys
-from importlib.util import spec_from_file_location
+from argparse import ArgumentParser, Namespace
 from pathlib import Path
-
-if __spec__ is None or not __spec__.parent:  # a script: import from the folder above
-    sys.path[0] = str(Path(__file__).resolve().parents[2])
-    __package__ = f"{Path(__file__).resolve().parents[1].name}.tools"
-    __spec__ = spec_from_file_location(f"{__package__}.collage", __file__)
 
 import cv2
 import numpy as np
 
-from common import config, dist
-from common.bars import progress_bar
-from common.files.outputs import Item, Outputs, add_overwrite, locked
-from common.tools.collage import detailed_place, read_photos
+from common import config
+from common.files.images import write_image
+from common.files.outputs import Item
+from synth.collage.photos import detailed_place
 
-from .data import write_sequence
-
+SIZE = (192, 256)
+UNIT = "clip"
+ITEM = Item("clips", patterns=["[0-9]*/frames/*", "[0-9]*/*.np[yz]"])  # all that training reads
 POINTS = 256  # tracks per clip
 SOLVE = 12  # fixed-point iterations to find a point's pixel position
 
@@ -176,31 +171,19 @@ def clip(
     return np.stack(video), *follow(rng, pieces, frames, size)
 
 
-def main() -> None:
-    parser = config.parser(__doc__)
-    parser.add_argument("out", type=Path)
-    parser.add_argument("--photos", type=Path, nargs="+", required=True, help="folders of images")
-    parser.add_argument("--clips", type=config.number(int, 1), default=500)
+def arguments(parser: ArgumentParser) -> None:
+    positive = config.number(int, 1)
+    parser.add_argument("--clips", dest="count", type=positive, default=500)
     parser.add_argument("--frames", type=config.number(int, 2), default=10)
-    parser.add_argument("--height", type=config.number(int, 32), default=192, help="frame height")
-    parser.add_argument("--width", type=config.number(int, 32), default=256, help="frame width")
-    parser.add_argument("--seed", type=int, default=0)
-    add_overwrite(parser)
-    args = parser.parse_args()
-    outputs = Outputs(args.out, "collage.py", args.photos, args.overwrite, "folder")
-    sequences = ["[0-9]*/frames/*", "[0-9]*/*.np[yz]"]  # files that training would read as clips
-    item = Item("clips", patterns=sequences)
-    outputs.check([item])
-    folders = read_photos(args.photos)
-    size = args.height, args.width
-    with locked(args.out), outputs.staging(item) as stage:
-        for number in progress_bar(range(args.clips), "collage", unit="clip"):
-            rng = np.random.default_rng([args.seed, number])
-            photos = folders[rng.integers(len(folders))]  # every folder is equally likely
-            video, coords, hidden = clip(rng, photos, args.frames, size)
-            truth = coords.swapaxes(0, 1), ~hidden.T, np.ones_like(hidden.T)
-            write_sequence(stage / f"{number:04d}", video, *truth)
 
 
-if __name__ == "__main__":
-    dist.run(main)
+def write(
+    out: Path, number: int, rng: np.random.Generator, photos: list[np.ndarray], args: Namespace
+) -> None:
+    """Writes one clip in Kubric's layout, whose `visibility` is true where a point is hidden."""
+    video, tracks, hidden = clip(rng, photos, args.frames, (args.height, args.width))
+    name = f"{number:04d}"
+    for time, frame in enumerate(video):
+        write_image(out / name / "frames" / f"{time:03d}.png", frame)
+    truth = {"coords": tracks, "visibility": hidden, "known": np.ones_like(hidden)}
+    np.save(out / name / f"{name}.npy", np.array(truth, object))

@@ -5,8 +5,8 @@ from pathlib import Path
 import numpy as np
 from numpy.random import Generator
 
-from ..files.frames import list_photographs
-from ..files.images import read_image
+from common.files.frames import list_photographs
+from common.files.images import read_image
 
 MARGIN = 0.1  # border in which no position is sampled, as a fraction of the width and height
 REACH = 24  # radius in pixels of the patch in which detail is measured

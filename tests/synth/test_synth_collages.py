@@ -6,12 +6,12 @@ from runs import run
 
 from common.images import write_image
 from lbm.readers import load_tracks
-from lbm.tools.collage import clip
 from stereo.baselines import sgbm
 from stereo.draw import move_right
 from stereo.readers import list_pairs, read_truth
-from stereo.tools.collage import collage
-from stereo.tools.data import noise
+from synth.collage.lbm import clip
+from synth.collage.stereo import collage
+from synth.textures import noise
 
 
 @pytest.fixture
@@ -55,15 +55,16 @@ def test_the_commands_write_what_trainings_read(photos, tmp_path):
     for number, photo in enumerate(photos):
         write_image(tmp_path / "photos" / f"{number}.png", photo)
     options = ("--photos", tmp_path / "photos")
-    run("stereo/tools/collage.py", tmp_path / "pairs", *options, "--pairs", 2)
+    run("-m", "synth.collage", "stereo", tmp_path / "pairs", *options, "--pairs", 2)
     pairs = list_pairs(tmp_path / "pairs")
     assert len(pairs) == 2 and read_truth(pairs[0]).shape == (128, 224)
-    run("lbm/tools/collage.py", tmp_path / "clips", *options, "--clips", 1, "--frames", 3)
+    run("-m", "synth.collage", "lbm", tmp_path / "clips", *options, "--clips", 1, "--frames", 3)
     assert load_tracks(tmp_path / "clips" / "0000")[0].shape == (256, 3, 2)
 
 
-@pytest.mark.parametrize("script", ["stereo/tools/collage.py", "lbm/tools/collage.py"])
-def test_a_folder_without_photographs_is_named(script, tmp_path):
-    output = run(script, tmp_path / "out", "--photos", tmp_path / "holiday", code=2)
+@pytest.mark.parametrize("kind", ["stereo", "lbm"])
+def test_a_folder_without_photographs_is_named(kind, tmp_path):
+    words = kind, tmp_path / "out", "--photos", tmp_path / "holiday"
+    output = run("-m", "synth.collage", *words, code=2)
     assert "error: " in output and "holiday: no images found" in output
     assert "Traceback" not in output and not (tmp_path / "out").exists()

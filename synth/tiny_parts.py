@@ -1,7 +1,7 @@
-"""Create a folder of initial weights, such as mvdiff/tiny, without any download.
+"""Create a folder of initial weights for mvdiff, such as mvdiff/tiny, without any download.
 
 python -m synth mvdiff data/tiny/vae --scenes 96 --size 64x64 --seed 100
-python mvdiff/tools/make_tiny.py --data data/tiny/vae --out weights/tiny --minutes 10
+python -m synth.tiny_parts --data data/tiny/vae --out weights/tiny --minutes 10
 
 The autoencoder is a small version of the published architecture. Its encoder is a fixed linear map,
 written into the weights: 2 x 2 average pooling, then PCA of each 4 x 4 block. Its decoder is
@@ -10,17 +10,10 @@ weights here: it starts from scratch.
 """
 
 import math
-import sys
 import time
-from importlib.util import spec_from_file_location
 from itertools import product
 from pathlib import Path
 from typing import NamedTuple
-
-if __spec__ is None or not __spec__.parent:  # a script: import from the folder above
-    sys.path[0] = str(Path(__file__).resolve().parents[2])
-    __package__ = f"{Path(__file__).resolve().parents[1].name}.tools"
-    __spec__ = spec_from_file_location(f"{__package__}.make_tiny", __file__)
 
 import torch
 import torch.nn.functional as F
@@ -29,14 +22,13 @@ from torch import Tensor, nn
 from common import config, data, dist
 from common.errors import plural
 from common.files.outputs import Item, Outputs, add_overwrite
-
-from ..augment import compose
-from ..dataset import MultiViewDataset
-from ..metrics import psnr
-from ..nets.clip import CLIPVision
-from ..nets.vae import AutoencoderKL
-from ..readers import list_objects
-from ..weights import TINY, arguments_of, read_config, write_json, write_part
+from mvdiff.augment import compose
+from mvdiff.dataset import MultiViewDataset
+from mvdiff.metrics import psnr
+from mvdiff.nets.clip import CLIPVision
+from mvdiff.nets.vae import AutoencoderKL
+from mvdiff.readers import list_objects
+from mvdiff.weights import TINY, arguments_of, read_config, write_json, write_part
 
 # All but the width is as in the folder that is there
 VAE, CLIP = read_config(TINY, "vae"), read_config(TINY, "image_encoder")
@@ -184,7 +176,7 @@ def main() -> None:
     parser.add_argument("--width", type=int, choices=[8, 16, 24, 32], default=8, help=words)
     add_overwrite(parser)
     args = parser.parse_args()
-    outputs = Outputs(args.out, "make_tiny.py", [args.data], args.overwrite)
+    outputs = Outputs(args.out, "synth.tiny_parts", [args.data], args.overwrite)
     item = Item("autoencoder", _WRITTEN)
     outputs.check([item])
 

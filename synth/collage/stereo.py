@@ -1,32 +1,26 @@
 """Generate stereo pairs from photos: curved cut-outs in front of a background.
 Disparities are exact, and a network that trains on them sees real textures.
 
-python stereo/tools/collage.py OUT --photos FOLDER FOLDER --pairs 1000
+python -m synth.collage stereo OUT --photos FOLDER FOLDER --pairs 1000
 
 A pair of the default 224 x 128 pixels takes 0.2 s of CPU time.
 """
 
-import sys
-from importlib.util import spec_from_file_location
+from argparse import ArgumentParser, Namespace
 from pathlib import Path
 from typing import NamedTuple
-
-if __spec__ is None or not __spec__.parent:  # a script: import from the folder above
-    sys.path[0] = str(Path(__file__).resolve().parents[2])
-    __package__ = f"{Path(__file__).resolve().parents[1].name}.tools"
-    __spec__ = spec_from_file_location(f"{__package__}.collage", __file__)
 
 import cv2
 import numpy as np
 from numpy.random import Generator
 
-from common import config, dist
-from common.bars import progress_bar
-from common.files.outputs import Outputs, add_overwrite, locked
-from common.tools.collage import detailed_place, read_photos
+from common import config
+from synth.collage.photos import detailed_place
+from synth.textures import PAIRS, noise, write_pair
 
-from .data import noise, pairs_item, write_pair
-
+SIZE = (128, 224)
+UNIT = "pair"
+ITEM = PAIRS
 FINER = 2  # supersampling factor, for smooth edges
 
 
@@ -166,7 +160,7 @@ def photograph(rng: Generator, view: np.ndarray, blur: float, grain: float) -> n
 def collage(
     rng: Generator,
     photos: list[np.ndarray],
-    size: tuple[int, int] = (128, 224),
+    size: tuple[int, int] = SIZE,
     largest: float = 60.0,
 ) -> tuple[list[np.ndarray], list[np.ndarray]]:
     """Returns [left, right] images (H, W, 3) uint8 and [left, right] disparities (H, W) float32."""
@@ -188,26 +182,13 @@ def collage(
     return views, truths
 
 
-def main() -> None:
-    parser = config.parser(__doc__)
-    parser.add_argument("out", type=Path)
-    parser.add_argument("--photos", type=Path, nargs="+", required=True, help="folders of images")
-    parser.add_argument("--pairs", type=config.number(int, 1), default=1000)
-    parser.add_argument("--height", type=config.number(int, 32), default=128, help="image height")
-    parser.add_argument("--width", type=config.number(int, 32), default=224, help="image width")
-    parser.add_argument("--seed", type=int, default=0)
-    add_overwrite(parser)
-    args = parser.parse_args()
-    outputs = Outputs(args.out, "collage.py", args.photos, args.overwrite, "folder")
-    outputs.check([pairs_item()])
-    folders = read_photos(args.photos)
-    size = args.height, args.width
-    with locked(args.out), outputs.staging(pairs_item()) as target:
-        for number in progress_bar(range(args.pairs), "collage", unit="pair"):
-            rng = np.random.default_rng([args.seed, number])
-            photos = folders[rng.integers(len(folders))]  # every folder is equally likely
-            write_pair(target, f"{number:05d}", *collage(rng, photos, size))
+def arguments(parser: ArgumentParser) -> None:
+    parser.add_argument("--pairs", dest="count", type=config.number(int, 1), default=1000)
 
 
-if __name__ == "__main__":
-    dist.run(main)
+def write(
+    out: Path, number: int, rng: Generator, photos: list[np.ndarray], args: Namespace
+) -> None:
+    """Writes one pair, with the disparities of both views."""
+    views, truths = collage(rng, photos, (args.height, args.width))
+    write_pair(out, f"{number:05d}", views, truths)
