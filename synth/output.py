@@ -33,12 +33,10 @@ def write_image(path: Path, image: np.ndarray) -> None:
     write_whole(path, [data.tobytes()])
 
 
-def stamp(out: Path, kind: str, args: Namespace, names: str, more: dict, **later: object) -> None:
+def stamp(out: Path, kind: str, args: Namespace, names: str, more: dict) -> None:
     """Note in OUT/synth.json the options of these names, and more. SystemExit when OUT holds data
     made with others, or files from elsewhere: scenes of two kinds must not mix, and nobody's files
     be overwritten.
-
-    later: settings that earlier versions did not note.
     """
     try:
         refuse_url(out)
@@ -46,10 +44,10 @@ def stamp(out: Path, kind: str, args: Namespace, names: str, more: dict, **later
         raise SystemExit(f"error: {error}") from None
     path = out / "synth.json"
     options = {name: getattr(args, name) for name in names.split()}
-    settings = {"kind": kind, **options, **more, "renderer": RENDERER, **later}
+    settings = {"kind": kind, **options, **more, "renderer": RENDERER}
     settings = json.loads(json.dumps(settings))
     if path.exists():
-        assumed = later | {"photo_digest": more.get("photo_digest")}  # not noted before 0.13
+        assumed = {"photo_digest": more.get("photo_digest")}  # not noted before 0.13
         old = assumed | json.loads(path.read_text(encoding="utf-8"))
         pairs = {key: (old.get(key), settings.get(key)) for key in sorted({*old, *settings})}
         # What is off may not be noted

@@ -15,12 +15,16 @@ import numpy as np
 from numpy.random import Generator
 
 from common import config
+from common.files.depth import encode_fsd
+from common.files.images import write_image, write_png16
+from common.files.outputs import Item
 from synth.collage.photos import detailed_place
-from synth.textures import PAIRS, noise, write_pair
 
 SIZE = (128, 224)
 UNIT = "pair"
-ITEM = PAIRS
+# A data set in FSD's layout. Training would mix in any other pair that matches these patterns
+_FILES = ("left/rgb/*", "right/rgb/*", "left/disparity/*", "right/disparity/*", "names.txt")
+ITEM = Item("pairs", patterns=[part + file for part in ("", "train/", "val/") for file in _FILES])
 FINER = 2  # supersampling factor, for smooth edges
 
 
@@ -30,6 +34,13 @@ class Piece(NamedTuple):
     colour: np.ndarray  # uint8
     shape: np.ndarray  # uint8, 255 where the piece is
     disparity: np.ndarray  # float32
+
+
+def noise(rng: Generator, size: tuple, grain: int, low: float, high: float) -> np.ndarray:
+    """Smooth random values (H, W, ...) float32, `grain` pixels from one to the next."""
+    coarse = (size[0] // grain + 2, size[1] // grain + 2, *size[2:])
+    values = rng.uniform(low, high, coarse).astype(np.float32)
+    return cv2.resize(values, size[1::-1], interpolation=cv2.INTER_CUBIC)
 
 
 def draw_piece(
@@ -189,6 +200,9 @@ def arguments(parser: ArgumentParser) -> None:
 def write(
     out: Path, number: int, rng: Generator, photos: list[np.ndarray], args: Namespace
 ) -> None:
-    """Writes one pair, with the disparities of both views."""
+    """Writes one pair, with the disparities of both views, in FSD's layout."""
     views, truths = collage(rng, photos, (args.height, args.width))
-    write_pair(out, f"{number:05d}", views, truths)
+    name = f"{number:05d}.png"
+    for side, view, truth in zip(("left", "right"), views, truths, strict=True):
+        write_image(out / side / "rgb" / name, view)
+        write_png16(out / side / "disparity" / name, encode_fsd(truth))

@@ -4,6 +4,7 @@ import base64
 import io
 import json
 import re
+import sys
 from unittest import mock
 
 import cv2
@@ -344,11 +345,8 @@ QUAD = [((0, 1, 2, 3), ())]
 LEFT_OUT = {
     "a texture that is missing": ("a.gltf", b"a.png", b"lost.png"),
     "has no UV coordinates": ("a.gltf", b"TEXCOORD_0", b"TEXCOORD_1"),
-    "a triangle fan": ("a.gltf", b'ives": [', b'ives": [{"mode": 6, "attributes": {}}, '),
-    "the sparse values": ("a.gltf", b'"VEC3"', b'"VEC3", "sparse": {}'),
     "the material wood is in none": ("a.obj", b"None", b"wood"),
     "the face colours": ("a.off", b"4 0 1 2 3", b"4 0 1 2 3 7"),
-    "of 2 faces": ("a.off", b"4 1 0", b"4 2 0"),
     "the texture a.png": ("a.ply", b"end_header", b"comment TextureFile a.png\nend_header"),
 }
 
@@ -368,6 +366,40 @@ def test_what_is_left_out_is_named(tmp_path, words, capsys):
     file.write_bytes(file.read_bytes().replace(old, new))
     assert np.array_equal(meshes.read_mesh(file).corners, corners)
     assert words in capsys.readouterr().out.partition(f"{file}: ")[2]
+
+
+@pytest.mark.parametrize(
+    "name, old, new",
+    [
+        ("a.gltf", b'ives": [', b'ives": [{"mode": 6, "attributes": {}}, '),
+        ("a.gltf", b'"VEC3"', b'"VEC3", "sparse": {}'),
+        ("a.off", b"4 1 0", b"4 2 0"),
+    ],
+    ids=["triangle fan", "sparse positions", "cut short"],
+)
+def test_a_mesh_whose_shape_would_be_wrong_is_refused(tmp_path, name, old, new):
+    write_gltf(tmp_path / "a.gltf", MAPPED)
+    (tmp_path / "a.off").write_bytes(polygons("OFF\n", QUAD))
+    file = tmp_path / name
+    assert len(meshes.read_mesh(file).corners) == 2
+    file.write_bytes(file.read_bytes().replace(old, new))
+    with pytest.raises(ValueError, match=name):
+        meshes.read_mesh(file)
+
+
+def test_sparse_values_that_are_not_rendered_do_no_harm(tmp_path):
+    file = write_gltf(tmp_path / "a.gltf", MAPPED | {"TANGENT": np.ones((4, 4), np.float32)})
+    file.write_bytes(file.read_bytes().replace(b'"VEC4"', b'"VEC4", "sparse": {}'))
+    assert len(meshes.read_mesh(file).corners) == 2
+
+
+def test_without_earcut_only_concave_faces_are_refused(tmp_path, monkeypatch):
+    monkeypatch.setitem(sys.modules, "mapbox_earcut", None)
+    (tmp_path / "a.obj").write_text("v 0 0 0\nv 2 0 0\nv 2 2 0\nv 0 2 0\nf 1 2 3 4")
+    assert len(meshes.read_mesh(tmp_path / "a.obj").corners) == 2
+    (tmp_path / "b.obj").write_text("v 2 0 0\nv 0.5 0.5 0\nv 0 2 0\nv 0 0 0\nf 1 2 3 4")
+    with pytest.raises(ValueError, match=r"b\.obj: .*mapbox_earcut"):
+        meshes.read_mesh(tmp_path / "b.obj")
 
 
 @pytest.mark.expensive

@@ -83,6 +83,19 @@ def test_only_the_faces_of_a_missing_texture_are_grey(file, capsys):
     assert "skipped the texture wall.png" in said and "roof" not in said
 
 
+@pytest.mark.parametrize("number", [-1, 1])
+def test_a_face_whose_number_names_no_texture_is_grey(number, file):
+    lines = ["ply", "format ascii 1.0", "comment TextureFile wall.png", "element vertex 3"]
+    lines += [f"property float {it}" for it in "xyzst"]
+    lines += ["element face 2", "property list uchar int vertex_indices", "property int texnumber"]
+    lines += ["end_header", "0 0 0 0 0", "1 0 0 1 0", "0 1 0 0 1", "3 0 1 2 0", f"3 0 2 1 {number}"]
+    file.write_text("\n".join(lines))
+    mesh = meshes.read_mesh(file)
+    textured, bare = (mesh.textures[it] for it in mesh.material)
+    np.testing.assert_allclose(textured, IMAGES["wall.png"] / 255, atol=1e-6)
+    np.testing.assert_allclose(bare, np.full((1, 1, 3), 0.7))
+
+
 @pytest.mark.parametrize("polygons", ["triangles", "quads"])
 def test_neither_trimesh_nor_the_slow_obj_parser_is_needed(polygons, file, monkeypatch):
     monkeypatch.setitem(sys.modules, "trimesh", None)
