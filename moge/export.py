@@ -142,8 +142,6 @@ def main() -> None:
     model = load_model(args.checkpoint)
     tell_weights(file_of(args.checkpoint))
     tell_tokens(model, args.num_tokens)
-    if args.num_tokens and not args.size:
-        print(f"--num_tokens {args.num_tokens} becomes the file's default; --size would fix it")
     export_model(model, args.out, args.size, args.num_tokens, str(args.checkpoint))
 
 

@@ -10,52 +10,24 @@ import torch
 
 from common import command_line, config, optim, schedule
 from common import options as parsing
-from common.command_line import (
-    Idle,
-    add_group,
-    check_choice,
-    check_loss_rows,
-    check_numbers,
-    follows_data,
-    groups_naming,
-    idle_encoder_rate,
-    inherited,
-    inside,
-    is_overridden,
-    number_of,
-    only_entry,
-    path_of,
-    put,
-    put_default,
-)
-from common.files import storage
+from common.command_line import Idle, add_group, check_choice, check_loss_rows, check_numbers
+from common.command_line import follows_data, groups_naming, idle_encoder_rate, inherited, inside
+from common.command_line import is_overridden, number_of, only_entry, path_of, put, put_default
 from common.options import Given, Options, Schema, yield_to
 from common.run_data import RunData
 from common.weights import NoRandomInit, ancestor_of
 
+from .readers import held_out_names, read_list
 from .training import official_configs
 from .training.loss_table import CONFIGS, idle_terms_of_version_1, losses_for
 from .training.preserve import idle_terms
-from .weights import adopt_arguments, adopt_encoder, build_network, with_given_arguments
+from .weights import adopt_arguments, adopt_encoder, build_network, refuse_unknown_arguments
+from .weights import with_given_arguments
 
 _ALL, _TRAIN, _VAL = ".index.txt", ".train.txt", ".val.txt"  # index files written by `convert`
 _MEASURED = {"name": "own", "label_type": "sfm", "finite_depth_mask": "only_known"}
 _ENCODER_WORDS = ("backbone", "encoder", "*blocks", "lora")  # identify the encoder's param group
 _LAYER = "encoder.backbone.blocks.0.attn.qkv"  # an example of a layer that LoRA adapts
-_HINTS = {
-    "length": "moge does not count epochs; --steps sets the length of the schedule",
-    "schedule": "the warm-up and the decay are in the section lr_scheduler; with own.yaml, in the"
-    " expression lr_scheduler.params.lr_lambda",
-    "ema": "--ema and --ema_decay set the moving average of the weights",
-    "optimizer": "the section optimizer takes a class of torch.optim as optimizer.type, and its"
-    " arguments, such as optimizer.betas",
-    "exclude": "data.datasets.0.exclude sets a file that lists instances to skip",
-    "scored": "val.images limits the number of validation images",
-    "size": "data.image_sizes lists the sizes as [width, height]",
-    "augmentation": "data.image_augmentation lists the colour augmentations",
-    "pretrained": "backbone_weights sets the encoder's pretrained weights",
-    "preserve": "preserve lists the outputs to distil from the initial model",
-}
 
 
 def parse(words: list[str], doc: str | None = None) -> Options:
@@ -70,6 +42,7 @@ def complete(cfg: Options, say: Callable[[str], None] = print) -> None:
         adopt_encoder(cfg, say)
     check_choice(cfg, "data.datasets.*.finite_depth_mask", (None, "only_known"))
     check_choice(cfg, "model.*.ffn_layer", ("mlp", "swiglu", "swiglufused"))
+    refuse_unknown_arguments(cfg)
     _refuse_replaced_rates(cfg)
     with torch.device("meta"), NoRandomInit():
         cfg.loss = losses_for(build_network(cfg), cfg)
@@ -124,10 +97,10 @@ def _set_data(cfg: Options, data: Given) -> None:
     put(cfg, data, f"{key}.path", root)
 
     index = entry.get("index", _ALL)
-    held_out = _listed(root, _VAL)
+    held_out = _held_out(root)
     if index == _TRAIN and inside(root, _ALL) and not inside(root, _TRAIN):
         put_default(cfg, data, f"{key}.index", _ALL)
-    elif index == _ALL and inside(root, _TRAIN) and held_out & _listed(root, _ALL):
+    elif index == _ALL and inside(root, _TRAIN) and held_out.intersection(read_list(root, _ALL)):
         put_default(cfg, data, f"{key}.index", _TRAIN)
 
     if not follows_data(cfg, data, former):
@@ -151,14 +124,11 @@ def _set_val(cfg: Options, val: Given) -> None:
     root = path_of(val)
     put(cfg, val, f"{key}.path", root)
     if inside(root, _ALL) and config.find(cfg, f"{key}.split") in (config.MISSING, _VAL):
-        put_default(cfg, val, f"{key}.split", _VAL if _listed(root, _VAL) else _ALL)
+        put_default(cfg, val, f"{key}.split", _VAL if _held_out(root) else _ALL)
 
 
-def _listed(root: str, index: str) -> set[str]:
-    """Returns the instance names in an index file, or an empty set if the file is missing."""
-    path = inside(root, index)
-    lines = storage.read_text(Path(path)).splitlines() if path else []
-    return {line.strip() for line in lines} - {""}
+def _held_out(root: str) -> set[str]:
+    return set(held_out_names(root)) if inside(root, _VAL) or inside(root, _ALL) else set()
 
 
 def _set_rate(cfg: Options, rate: Given) -> None:
@@ -272,6 +242,5 @@ SCHEMA = Schema(
     free=("data.datasets", "val.datasets", "model", "loss", "optimizer", "lr_scheduler"),
     counts=("steps",),
     required=_required,
-    answers=_HINTS,
     ancestor_of=partial(ancestor_of, folder=Path(__file__).parent),
 )

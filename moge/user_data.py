@@ -29,14 +29,14 @@ import numpy as np
 from common.errors import a_type
 from common.files import storage
 from common.files.cameras import normalised
-from common.files.disk import safe_join, tell_once
+from common.files.disk import safe_join
 from common.files.packed import address_of
 from common.items import Form, Item
 from common.rgbd.consistency import WIDEST, field_of_view
 from common.user_data import UserSet, is_class
 
-from .extra_inputs import OWN_KEYS
-from .readers import read_index, read_instance, read_meta, read_normal
+from .readers import OWN_KEYS, held_out_names, read_index, read_instance, read_meta, read_normal
+from .readers import training_names
 
 _USUAL_INDEXES = (".index.txt", ".train.txt", ".val.txt")  # the index files that our configs use
 
@@ -56,6 +56,13 @@ class FolderInstances:
 
     def names(self, index: str = ".index.txt") -> Sequence[str]:
         return read_index(self.root, index)
+
+    def training_names(self, index: str | None) -> Sequence[str]:
+        return training_names(self.root, index)
+
+    def split_to_score(self) -> str:
+        """The index of the held-out instances, or of all if none are held out."""
+        return ".val.txt" if held_out_names(self.root) else ".index.txt"
 
     def where(self, name: str) -> str:
         """Returns the location of an instance, for messages."""
@@ -89,15 +96,19 @@ class ClassInstances:
         self.user_set = UserSet(path)
         self.name = self.user_set.name
         self.location = None
-        found = self.user_set.probe(lambda i: self.read(str(i), normal=True))
-        if any("normal" in instance for instance in found):
-            tell_once(f"{path}: 'normal' is only checked; the losses compute normals from depth")
+        self.user_set.probe(lambda i: self.read(str(i), normal=True))
 
     def names(self, index: str = ".index.txt") -> Sequence[str]:
         if index not in _USUAL_INDEXES:
             remedy = "return the subset from the class, or use `exclude`"
             raise ValueError(f"{self.user_set} has no index file {index}: {remedy}")
         return self.user_set.names
+
+    def training_names(self, index: str | None) -> Sequence[str]:
+        return self.names(index or ".index.txt")
+
+    def split_to_score(self) -> str:
+        return ".index.txt"
 
     def where(self, name: str) -> str:
         return self.user_set.where(int(name))

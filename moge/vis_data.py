@@ -69,22 +69,14 @@ def main() -> None:
     add("paths", nargs="+", type=Path, help="instance folders, or their parent folders")
     add("-o", "--output", type=Path, help="output folder; default: next to the data")
     add("--ply", action="store_true", help="write point clouds")
-    add("--max_depth", type=float, default=math.inf, help="point cloud: limit on depth / min depth")
+    words = "point cloud: limit on depth / min depth"
+    add("--max_depth", type=config.number(float, 1), default=math.inf, help=words)
     add("--inf", action="store_true", help="point cloud: place the sky at twice the largest depth")
     add("--depth", default="depth.png", help="file name of the depth maps")
     for flag in ("--depth_vis", "--fov", "--version", "--show"):  # of the official command
         add(flag, action="store_true", help=argparse.SUPPRESS)
     add_overwrite(parser)
     args = parser.parse_args()
-    if args.show:
-        print("--show has no effect: there is no viewer; open the --ply output in MeshLab")
-    if args.fov:
-        print("--fov has no effect: the field of view is always printed")
-    if args.version:
-        print("--version has no effect: both versions of MoGe have the same data format")
-    if not args.ply and (args.inf or args.max_depth < math.inf):
-        print("--inf and --max_depth have no effect without --ply")
-
     for path in args.paths:
         refuse_class(path, "vis_data.py")
     folders = sorted({folder for path in args.paths for folder in _instances_in(path)})

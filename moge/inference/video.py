@@ -21,6 +21,7 @@ from common.scope import ahead, in_threads
 from common.tools.inference import progress
 
 from ..draw import disparity_limits
+from ..model import Degrees
 
 Infer = Callable[..., dict[str, np.ndarray]]
 
@@ -131,7 +132,7 @@ def _estimate_fov(path: Path, samples: list[np.ndarray], infer: Infer) -> float:
     focal = np.median([out["intrinsics"][0, 0] for out in _finite(samples, infer)])
     if not focal > 0:
         raise ValueError(f"{path}: cannot estimate the field of view: pass --fov_x")
-    return math.degrees(2 * math.atan(0.5 / focal))
+    return Degrees(math.degrees(2 * math.atan(0.5 / focal)))
 
 
 def _file_of(folder: Path, frame: Frame) -> Path:

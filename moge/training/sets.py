@@ -7,7 +7,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from common import config, data, dist
+from common import data, dist
 from common.draw import Sheet
 from common.log import Logger
 from common.run_data import RunData
@@ -19,20 +19,10 @@ from common.workspace import Workspace
 from ..baselines import constant_plane
 from ..dataset import open_data, training_data
 from ..draw import ERROR_LIMIT, draw_predictions, draw_truth
-from ..extra_inputs import warn_of_unlisted
 from ..loss import check_table
 from ..model import MoGe
 from .preserve import has_output
-from .validation import (
-    KEYS,
-    MEASURES,
-    PUBLISHED,
-    instances_of,
-    open_held_out,
-    predictor,
-    validate,
-    with_held_out,
-)
+from .validation import KEYS, MEASURES, open_held_out, predictor, validate, with_held_out
 
 _SHEET = Sheet(["image", "ground truth", "depth", "error"], error_limit=ERROR_LIMIT)
 _OUTPUT_OF = {"depth_metric.rel": "metric_scale", "normal.mae": "normal"}  # that a measure needs
@@ -61,14 +51,6 @@ def open_sets(workspace: Workspace) -> RunData:
     return sets
 
 
-def _describe_labels(model: MoGe, sets: RunData, log: Logger) -> None:
-    """Logs which data sets train the metric scale, and extra keys that miss the network."""
-    if has_output(model, "metric_scale"):
-        for source in sets.train.sources:
-            log.text(source.describe_unit())
-    warn_of_unlisted(model, sets.extra_keys(), log.text)
-
-
 # ------------------------------------------------------------------------------ validation
 
 
@@ -84,7 +66,9 @@ def build_validation(
     """Scores `ema`, or `model` if that is None, on the held-out images, and in a fine-tuning on
     those that measure forgetting.
     """
-    _describe_labels(model, sets, workspace.log)
+    if has_output(model, "metric_scale"):
+        for source in sets.train.sources:
+            workspace.log.text(source.describe_unit())
     cfg = workspace.cfg
     device = next(model.parameters()).device
     method = predictor(ema or model, num_tokens=model.num_tokens_range[1])
@@ -139,12 +123,11 @@ def _options_of(entry: dict) -> list:
     """The options of eval.py that describe a set; [] if only a config file can."""
     changed = {key: entry[key] for key in KEYS if entry[key] != KEYS[key]}
     del changed["path"], changed["name"]
-    if is_class(entry["path"]):
-        changed.pop("split", None)
-    # A benchmark's name changes the views, and --data names a set after its folder
-    is_benchmark = {entry["name"], instances_of(entry).name} & config.read(PUBLISHED).keys()
-    if is_benchmark or changed.keys() - {"split", "width", "height", "depth_unit"}:
+    changed.pop("split", None)
+    if entry["published"] or changed.keys() - {"width", "height", "depth_unit"}:
         return []
+    if not is_class(entry["path"]):
+        changed = {"split": entry["split"]} | changed
     options = ["--data", entry["path"]]
     for key, value in changed.items():
         options += [f"--{key}", value]

@@ -29,9 +29,8 @@ from common.scores import Measure, Result, mean_over_sets
 from ..agreement import check_set
 from ..augment import disparity_edges, draw_view, evaluation_sample
 from ..draw import held_out_row
-from ..extra_inputs import further_inputs, input_keys_of
 from ..metrics import compute_metrics, fov_x
-from ..model import MoGe
+from ..model import Degrees, MoGe, further_inputs
 from ..nets.geometry import depth_to_points
 from ..readers import unit_of
 from ..user_data import Instances, open_instances
@@ -41,7 +40,7 @@ PUBLISHED = Path(__file__).parents[1] / "configs" / "eval.json"
 KEYS = {
     "path": None,  # root of the data set, or FILE.py:NAME
     "name": None,  # default: that of its folder, or NAME
-    "split": ".index.txt",  # index file in the root
+    "split": ".index.txt",  # index file in the root; None, as in eval.py: the held-out part, if any
     "depth": "depth.png",
     "width": None,  # size that the images are brought to; default: their own
     "height": None,
@@ -76,9 +75,9 @@ MEASURES = (
 
 def open_set(entry: dict, way_out: str = "", published: bool = True) -> dict:
     """An evaluation set with all KEYS, and "images", [(number, name)]. way_out: how to score it
-    anyway, for the ValueError if its depth is proven wrong; "": do not check. The published
-    benchmarks, which are known by their names, are not checked, and always get the `published`
-    views and measures: see `read_sample`, `_normal_mask` and `compute_metrics`.
+    anyway, for the ValueError if its depth is proven wrong; "": do not check. An entry with the
+    `name` and the size of a set in configs/eval.json is not checked, and always gets the
+    `published` views and measures: see `read_sample`, `_normal_mask` and `compute_metrics`.
     """
     for key in entry:
         if key not in (*KEYS, *WITHOUT_MEANING):
@@ -88,12 +87,14 @@ def open_set(entry: dict, way_out: str = "", published: bool = True) -> dict:
     entry = KEYS | entry
     if bool(entry["width"]) != bool(entry["height"]):
         raise ValueError(f"{entry['path']}: set both width and height, or neither")
+    size = config.read(PUBLISHED).get(entry["name"], {})
+    is_benchmark = bool(size) and all(entry[key] == size[key] for key in ("width", "height"))
     instances = instances_of(entry)
     if instances.user_set:  # it is opened once
         entry["opened"] = instances
     entry["name"] = entry["name"] or instances.name
+    entry["split"] = entry["split"] or instances.split_to_score()
     names = instances.names(entry["split"])[:: entry["subset"]]
-    is_benchmark = entry["name"] in config.read(PUBLISHED)
     if way_out and not is_benchmark:
         warn = partial(print, f"{entry['name']}:") if dist.is_main() else None
         check_set(instances, names, entry["depth"], entry["depth_unit"], way_out, warn)
@@ -109,8 +110,7 @@ def reference_source() -> tuple[str, str, replay.Open]:
     """For `val.keep`: which scenes to generate, and how to open them or another folder."""
 
     def reference(folder: Path, generated: bool) -> list[dict]:
-        split = ".val.txt" if storage.is_file(folder / ".val.txt") else ".index.txt"
-        return [open_set({"path": str(folder), "split": split, "name": "reference"})]
+        return [open_set({"path": str(folder), "split": None, "name": "reference"})]
 
     return "moge", "--scenes 0 --val_scenes 32", reference
 
@@ -232,14 +232,14 @@ def predictor(model: MoGe, **options: Any) -> Method:
 class _Predictor:
     def __init__(self, model: MoGe, options: dict) -> None:
         self.infer = partial(model.infer, apply_mask=False, **options)
-        self.input_keys = input_keys_of(model)
+        self.input_keys = getattr(model, "input_keys", ())
         is_metric = getattr(model, "scale_head", None) is not None
         self.kind = "metric" if is_metric else "scale_invariant"
 
     def __call__(
         self, image: np.ndarray, intrinsics: Tensor | None, **inputs: Any
     ) -> dict[str, Tensor]:
-        fov = None if intrinsics is None else fov_x(intrinsics)
+        fov = None if intrinsics is None else Degrees(fov_x(intrinsics))
         out = self.infer(image, fov_x=fov, **inputs)
         named = {f"points_{self.kind}": out.pop("points"), f"depth_{self.kind}": out.pop("depth")}
         return {name: torch.from_numpy(value) for name, value in (named | out).items()}

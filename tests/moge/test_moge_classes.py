@@ -190,8 +190,8 @@ def test_further_keys_reach_loss_network_validation_and_drawing(
     monkeypatch.setattr(model.MoGeV1, "forward", forward)
     monkeypatch.setattr(model.MoGeV1, "output_keys", ("copy",))
     words = ["loss.synthetic.mine={function: noting_loss, weight: 1}", "batch_size=4"]
-    output = train(tmp_path / "unlisted", f"{file}:Labelled", *words, steps=1)
-    assert "the network's `forward` have 'part': add it to the network's `input_keys`" in output
+    train(tmp_path / "unlisted", f"{file}:Labelled", *words, steps=1)
+    assert inputs and not any(has_part for _, has_part in inputs)
 
     batches.clear()
     inputs.clear()
@@ -208,8 +208,8 @@ def test_further_keys_reach_loss_network_validation_and_drawing(
     found = np.load(tmp_path / "run/vis/step_00000002/0000/further_copy.npy")
     assert given.any() and (given == found).all()
 
-    output = script("moge/eval.py", "--checkpoint", tmp_path / "run", "--data", images, "--limit=1")
-    assert "WARNING: some data has no 'part'" in output
+    with pytest.warns(UserWarning, match="'part'"):
+        call(eval.main, "--checkpoint", tmp_path / "run", "--data", images, "--limit=1")
     with pytest.raises(TypeError, match="unexpected argument 'other'"):
         weights.build(V1).infer(np.zeros((42, 56, 3), np.uint8), other=given)
 
@@ -290,7 +290,7 @@ def test_a_mistake_is_found_when_the_class_is_opened(write, change, message):
 
 
 @pytest.mark.parametrize("valid, metric", [("valid", "metric"), ("valid_mask", "is_metric")])
-def test_the_optional_keys(valid, metric, write, capsys):
+def test_the_optional_keys(valid, metric, write):
     depth = "np.tile([2, 2, 0, -1, 2], (64, 16))"
     masks = f"sky=np.tile([1, 0, 0, 0, 0], (64, 16)), {valid}=np.tile([0, 0, 1, 1, 1], (64, 16))"
     file = write(f"dict(depth={depth}, {masks}, {metric}=True, normal=np.ones((64, 80, 3)))")
@@ -299,7 +299,6 @@ def test_the_optional_keys(valid, metric, write, capsys):
     np.testing.assert_array_equal(row, [np.inf, np.nan, np.nan, np.nan, 2])
     sample = dataset.read((0, 56, 42))
     assert sample["is_metric"] and not {"sky", "valid", "metric", "normal"} & sample.keys()
-    assert "'normal' is only checked" in capsys.readouterr().out
 
 
 @pytest.mark.slow

@@ -18,7 +18,7 @@ import street
 import torch
 import torch.nn.functional as F
 from runs import ROOT, call, log_of, metrics, run, script
-from street_files import degrees, lidar, warnings_in
+from street_files import degrees, lidar
 from test_moge_train import V2
 
 from common.images import write_image
@@ -438,11 +438,10 @@ def test_holes_stored_as_infinity_do_not_become_sky(tmp_path):
     assert np.array_equal(np.isnan(read_instance(tmp_path / "set/frames/0")["depth"]), depth == 0)
 
 
-@pytest.mark.parametrize("size, count", [((130, 130), 1), ((128, 96), 0), ((107, 80), 0)])
-def test_depth_of_another_aspect_ratio_converts_with_a_warning(size, count, tmp_path):
-    said = convert(write_frame(tmp_path / "frames", scene(*size).depth), tmp_path / "set")
-    assert sum("aspect ratio" in line for line in warnings_in(said)) == count
-    assert (tmp_path / "set/frames/0/depth.png").exists()
+@pytest.mark.parametrize("size", [(128, 96), (107, 80)])
+def test_depth_of_another_size_is_converted(size, tmp_path):
+    convert(write_frame(tmp_path / "frames", scene(*size).depth), tmp_path / "set")
+    assert read_instance(tmp_path / "set/frames/0")["depth"].shape == size[::-1]
 
 
 def test_tartanair_has_sky_at_the_largest_float16(tmp_path):

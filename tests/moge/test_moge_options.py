@@ -59,6 +59,21 @@ def test_a_key_of_the_model_changes_the_network_of_the_initial_weights(file, ver
     assert completed("--init", version_2, *file(change)).model == expected
 
 
+def test_a_misspelt_key_of_the_model_is_refused_but_not_a_stored_one(file, tmp_path):
+    with pytest.raises(ValueError, match=r"model\.num_res_block\b"):
+        completed(*file({"model": {"num_res_block": 0}}))
+    torch.save({"config": V2 | {"parts": 3}, "model": {"a": torch.ones(1)}}, tmp_path / "fork.pt")
+    with pytest.warns(UserWarning, match="parts"):
+        assert completed("--init", str(tmp_path / "fork.pt")).model.neck == V2["neck"]
+
+
+def test_sparse_depth_has_full_weight_in_a_fine_tuning(version_2):
+    table = completed(*OWN, "--init", version_2).loss
+    published = default_losses(weights.build(V2))
+    published.lidar["global"].params.sparsity_aware = True
+    assert table == published
+
+
 def test_a_network_of_the_other_version_inherits_no_argument(file):
     section = {key: value for key, value in V2.items() if key != "num_tokens_range"}
     assert parse(file({"model": section})).model == section

@@ -18,7 +18,8 @@ from common.images import read_image, read_video, write_image
 from moge import infer
 from moge.draw import unproject
 from moge.inference import mesh, video
-from moge.nets.panorama import panorama_directions
+from moge.nets.panorama import infer_panorama, panorama_directions
+from moge.training.validation import predictor
 from moge.weights import load_model
 
 SMALL = ("--checkpoint", "small", "--resize", 96)
@@ -78,13 +79,11 @@ def test_the_mesh_of_a_panorama_closes_and_faces_inwards(tmp_path):
 
 
 @pytest.mark.expensive
-def test_glb_and_the_options_without_effect(tmp_path, monkeypatch):
+def test_glb_and_the_options_of_the_official_command(tmp_path, monkeypatch):
     words = ["moge/infer.py", "demo/cup.jpg", *SMALL, "--out", tmp_path]
-    assert "no effect" not in script(*words, "--maps", "--ply")
+    script(*words, "--maps", "--ply")
     assert not list(tmp_path.rglob("*.glb"))
     output = script(*words, "--glb", "--show", "--fp16", "--num_tokens=48", "--resolution_level=3")
-    for option in ("--show", "--fp16", "--resolution_level"):
-        assert f"{option} has no effect" in output
     found = trimesh.load(tmp_path / "cup/mesh.glb", force="mesh", process=False)
     assert f"mesh.glb with {len(found.faces)} triangles" in output
     depth = -found.triangles[..., 2]
@@ -100,8 +99,8 @@ def test_depth_of_a_portrait_video_beside_an_image_of_its_name(tmp_path):
     make_video(clip, [cv2.resize(frame, (100, 128)) for frame in frames[:4]], 12.5)
     write_image(tmp_path / "a.png", frames[0])
     out = tmp_path / "out"
-    output = script("moge/infer.py", clip, tmp_path / "a.png", *SMALL, "--glb", "--out", out)
-    assert "--glb has no effect on a video" in output and (out / "a_png/mesh.glb").exists()
+    script("moge/infer.py", clip, tmp_path / "a.png", *SMALL, "--glb", "--out", out)
+    assert (out / "a_png/mesh.glb").exists()
     fov = json.loads((out / "a_mp4/fov.json").read_text())
     assert fov["fov_x"] < fov["fov_y"]
     last = cv2.resize(list(read_video(clip))[3], (75, 96), interpolation=cv2.INTER_AREA)
@@ -230,8 +229,32 @@ def test_convert_says_what_the_official_code_lacks(name, tmp_path):
     assert ("cannot load these weights: they use encoder_options" in output) == (name == "small")
 
 
-def test_vis_data_names_official_options_without_effect(tmp_path):
+def test_vis_data_accepts_the_official_options(tmp_path):
     script("moge/infer.py", "demo/cup.jpg", *SMALL, "--out", tmp_path)
     words = ["moge/vis_data.py", tmp_path, "-o", tmp_path / "look"]
-    output = script(*words, "--show", "--fov", "--version", "--inf")
-    assert output.count("no effect") == 4
+    script(*words, "--show", "--fov", "--version", "--inf")
+    assert (tmp_path / "look/cup/depth_vis.png").exists()
+
+
+@pytest.mark.parametrize("size", [(6000, 16), (2, 3000), (1, 1)])
+def test_a_strip_has_results_of_its_size(size, tmp_path):
+    write_image(tmp_path / "a.png", cv2.resize(read_image(ROOT / "demo/room.jpg"), size))
+    call(infer.main, tmp_path / "a.png", "--checkpoint", "small", "--out", tmp_path / "out")
+    assert np.load(tmp_path / "out/a/depth.npy").shape == size[::-1]
+
+
+@pytest.mark.parametrize("fov_x", [1.05, 525, [60, -60], float("nan")])
+def test_a_field_of_view_that_is_not_in_degrees_is_refused(fov_x):
+    with pytest.raises(ValueError, match="fov_x"):
+        load_model("small").infer(torch.rand(2, 3, 28, 42), fov_x)
+
+
+def test_the_true_camera_may_be_narrow():
+    narrow = torch.tensor([[30, 0, 0.5], [0, 45, 0.5], [0, 0, 1]])  # 1.9 degrees
+    out = predictor(load_model("small"))(np.zeros((28, 42, 3), np.uint8), narrow)
+    torch.testing.assert_close(out["intrinsics"], narrow)
+
+
+def test_a_part_of_a_panorama_is_refused():
+    with pytest.raises(ValueError, match="2:1"):
+        infer_panorama(load_model("small"), np.zeros((16, 24, 3), np.uint8))

@@ -13,19 +13,8 @@ import test_moge_model
 import torch
 from boards import accumulated
 from repetitions import repetition
-from runs import (
-    ROOT,
-    call,
-    checkpoint,
-    generated,
-    log_of,
-    metrics,
-    once,
-    run,
-    run_until_sigterm,
-    same_end,
-    script,
-)
+from runs import ROOT, call, checkpoint, generated, log_of, metrics, once, run, run_until_sigterm
+from runs import same_end, script
 
 from common import config, dist, schedule
 from common.files.images import read_png16
@@ -199,7 +188,8 @@ WRONG = [
     ("--optimizer.params.0.params.include [nothing*]", "no remaining trainable parameter"),
     ("--model.remap_output cube", "remap_output is 'cube'"),
     ("--model.encoder dinov2_vitx14", "no DINOv2 named"),
-    ("--model.dim_projection 3 --model.encoder null", "does not describe MoGe v1"),
+    ("--model.dim_projection 3", "model.dim_projection"),
+    ("--model.encoder null", "does not describe MoGe v1"),
     ("--model_version v2", "this model is MoGe v1, but v2 was requested"),
     (
         "--enable_gradient_checkpointing some",
@@ -224,7 +214,6 @@ WRONG = [
 
 
 @pytest.mark.expensive
-@pytest.mark.filterwarnings("ignore:MoGe v1 has no 'dim_projection'")
 def test_each_mistake_gives_one_line(tiny, tmp_path, straight, monkeypatch):
     monkeypatch.chdir(ROOT)
     for options, message in WRONG:
