@@ -11,8 +11,10 @@ entry also holds the `signatures` of its object, by which an outdated one is ref
 import hashlib
 import io
 import json
+import math
 import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from functools import cached_property
 from itertools import islice
 from pathlib import Path
@@ -22,19 +24,24 @@ import numpy as np
 import torch
 from torch import nn
 
-from common.errors import is_io_error, some_of
+from common import dist
+from common.errors import is_io_error, skipping, some_of
 from common.files import storage
 from common.files.disk import replacing
-from common.files.packed import packed_at
-from common.overlap import IDS_FILE, load_ids
+from common.files.packed import address_of, packed_at
+from common.options import Options
+from common.overlap import IDS_FILE, Image, load_ids
+from common.user_data import is_class
 
 from .model import Frozen
-from .nets.camera import DOMAINS
+from .nets.camera import DOMAINS, view_names
 from .pictures import BACKGROUNDS, background_color
-from .readers import Renderings, list_objects
+from .readers import RECORD, Renderings, find_objects, list_objects
 from .user_data import UserObjects
 
 REMEDY = "run `python mvdiff/tools/data.py cache` with the same config and options as for training"
+_COMPARED = 1000  # number of objects whose files are compared with the cache before a run starts
+_COMPARED_SLOWLY = 32  # the same for a class or a remote set
 _stored_ids = storage.until_changed(load_ids, lambda folder: [folder / IDS_FILE])
 
 
@@ -214,3 +221,71 @@ def hash_content(files: list[Path]) -> str:
     for file in files:
         digest.update(storage.read_bytes(file))
     return digest.hexdigest()
+
+
+def first_images(source: object, names: Iterable[str]) -> Iterator[Image | None]:
+    """Yields the path of each object's front colour view, or its image ID if `source` is a copy.
+
+    source: a `Renderings` or a `Cache`. Prepared and cached copies store the IDs of their original
+    images. Yields None for older copies without IDs, and for a user's data set class.
+    """
+    if isinstance(source, Cache):
+        return map(load_ids(source.folder), names)
+    if not isinstance(source, Renderings):
+        return (None for _ in names)
+    if source.is_prepared:
+        return map(load_ids(source.root), names)
+    return (source.path(name, "rgb", "front") for name in names)
+
+
+def check_cache(cache: Cache, root: str | None, names: Sequence[str], cfg: Options) -> None:
+    """Raises ValueError if `cache` was made from other objects than `root` has, or from earlier
+    versions of them. What is not on this machine passes. All ranks call this.
+
+    Of a large set, only some objects are compared now. `Cache.read` then compares each, unless
+    `root` is a class or remote.
+    """
+    is_remote = bool(root) and "://" in address_of(root)
+    if not root or (is_remote and not packed_at(root)[0]):
+        return
+    form = (view_names(cfg.model.num_views), cfg.data.resolution, cfg.data.crop)
+    source = None
+    if is_class(root):
+        with skipping([]):  # its files may be gone
+            source = UserObjects(root, (), *form)
+    else:
+        folder = storage.open_root(root)
+        with suppress(FileNotFoundError, PermissionError):
+            source = _open_present(cache, folder, names, form)
+        cache.originals = None if is_remote else source
+
+    def compare() -> None:
+        if source is None:
+            return
+        count = _COMPARED if cache.originals else _COMPARED_SLOWLY
+        outdated = []
+        for name in islice(names, 0, None, math.ceil(len(names) / count)):
+            for color in possible_colors(cfg.data.background):
+                with skipping([]):  # training names and replaces an entry that it cannot read
+                    if cache.is_outdated(name, cache.load(name, color)["files"], source):
+                        outdated.append(name)
+                    break
+        if outdated:
+            raise cache.outdated(outdated, source)
+
+    dist.first(compare)
+
+
+def _open_present(cache: Cache, root: Path, names: Sequence[str], form: tuple) -> Renderings | None:
+    """The renderings in `root`, even if the first of `names` have been deleted."""
+    if not storage.is_file(root / RECORD):
+        with suppress(FileNotFoundError):
+            return Renderings(root, names, *form)
+    present, _ = find_objects(root)
+    if not present:
+        return None
+    source = Renderings(root, present, *form)
+    if set(present).isdisjoint(storage.read_json(cache.folder / "objects.json")):
+        fault = f"the cache {cache.root} was made from different objects than {root} contains"
+        raise ValueError(f"{fault}: pass the folder it was made from as --data, or {REMEDY}")
+    return source

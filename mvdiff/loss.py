@@ -51,6 +51,10 @@ def snr_weights(snr: Tensor, gamma: float, prediction_type: str, rule: str = "se
     For epsilon min(snr, gamma) / snr, and 1 without a signal. For v-prediction by a rule: "seed"
     min(snr + 1, gamma) / (snr + 1), "paper" min(snr, gamma) / (snr + 1), "wonder3d" as for epsilon.
     """
+    if rule not in ["seed", "paper", "wonder3d"]:
+        raise ValueError(f"snr_rule {rule} is not seed, paper or wonder3d")
+    if prediction_type not in ["epsilon", "v_prediction", "sample"]:
+        raise ValueError(f"prediction_type {prediction_type} is unknown: see nets/diffusion.py")
     if prediction_type != "v_prediction" or rule == "wonder3d":
         return torch.where(snr > 0, snr.clamp(max=gamma) / snr, 1.0)
     if rule == "paper":

@@ -25,9 +25,11 @@ def ssim(images: Tensor, truth: Tensor, window: str = "gaussian") -> Tensor:
         place = torch.arange(-5, 6, dtype=torch.float64)
         line = torch.exp(-(place**2) / (2 * 1.5**2))
         unbias = 1.0
-    else:
+    elif window == "uniform":
         line = torch.ones(7, dtype=torch.float64)
         unbias = 49 / 48
+    else:
+        raise ValueError(f"window {window!r} is not gaussian or uniform")
     if min(images.shape[2:]) < len(line):
         raise ValueError(f"images of size {tuple(images.shape[2:])} are smaller than SSIM's window")
     line = (line / line.sum()).to(images.device)

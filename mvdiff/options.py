@@ -11,7 +11,7 @@ from common.user_data import is_class
 from common.weights import ancestor_of, read_weights
 
 from .model import UNet
-from .readers import lacks_normals
+from .readers import CROPS, lacks_normals
 from .weights import PARTS, folder_of, read_config, unet_file, weights_file, weights_folders
 
 WEIGHT_OPTIONS = [*(f"parts.{part}" for part in PARTS), "from_scratch"]  # fixed in a run, as `init`
@@ -30,18 +30,6 @@ _NULLABLE = ("steps", "warmup_steps", "val.*objects", "val.first", "loss.snr_gam
 _NULLABLE += ("noise.offset", "noise.perturbation", "model.num_views")
 _IMAGE_SIZE = "train_dataset.img_wh"
 _CROSS_DOMAIN = "*joint*"  # the attention layers between the colour and normal domains
-_HINTS = {
-    "length": "--steps sets the length of the schedule, or --epochs with --steps null",
-    "schedule": "--lr_scheduler selects the schedule, and --warmup_steps sets its warm-up",
-    "ema": "--ema and --ema_decay set the moving average, whose decay always warms up",
-    "encoder": "mvdiff trains no encoder, only the UNet; trainable_modules selects parts of it",
-    "optimizer": "mvdiff always uses AdamW, with --lr, --weight_decay, --betas and --eps",
-    "exclude": "data.invalid_list sets a JSON list of objects to skip",
-    "scored": "val.objects sets the number of validation objects",
-    "size": "data.resolution sets the image size",
-    "augmentation": "data.augment varies the input view, and data.background the background",
-    "pretrained": "parts.vae and parts.image_encoder set the encoders' weights",
-}
 
 
 def parse(words: list[str], doc: str | None = None) -> Options:
@@ -50,12 +38,12 @@ def parse(words: list[str], doc: str | None = None) -> Options:
 
 def complete(cfg: Options, warn: Callable[[str], None] = print) -> None:
     """Fills in the options that the data and the initial weights decide, in a new run."""
-    check_choice(cfg, "data.crop", ("center", "random", None))
+    check_choice(cfg, "data.crop", CROPS)
     init = cfg.last_given("init")
     if weights_file(cfg) and init and init.value:  # the file has only a UNet: keep the other parts
         cfg.init = init.value
     _fit_to_colours(cfg, warn)
-    _adopt_views(cfg)
+    _adopt_architecture(cfg)
 
 
 def _translate(cfg: Options) -> None:
@@ -114,18 +102,23 @@ def _fit_to_colours(cfg: Options, warn: Callable[[str], None]) -> None:
     warn(f"WARNING: {cfg.data.root} has no normals: {result}")
 
 
-def _adopt_views(cfg: Options) -> None:
-    """Takes the views and their attention from the initial weights, unless the config sets them."""
-    if file := weights_file(cfg):
+def _adopt_architecture(cfg: Options) -> None:
+    """Fills in the keys of `model` that the config leaves unset: all from `parts.unet_config`, or
+    else the views and their attention from the initial weights.
+    """
+    keys = ["num_views", "multiview_attention", "sparse_mv_attention", "cd_attention_last"]
+    if cfg.parts.unet_config:
+        stored = read_config(cfg.parts.unet_config, "unet")
+        keys += ["cd_attention_mid", "projection_class_embeddings_input_dim"]
+    elif file := weights_file(cfg):
         stored = read_weights(unet_file(file))[1].get("config") or {}
-    elif cfg.from_scratch or cfg.parts.unet_config:
+    elif cfg.from_scratch:
         return
     else:
         stored = read_config(weights_folders(cfg)["unet"], "unet")
-    keys = ["num_views", "multiview_attention", "sparse_mv_attention"]
-    keys += ["cd_attention_last"] if cfg.data.pred_type == "joint" else []
     for key in keys:
-        if stored.get(key) is not None and not cfg.last_given(f"model.{key}"):
+        is_possible = cfg.data.pred_type == "joint" or not key.startswith("cd_attention")
+        if is_possible and stored.get(key) is not None and not cfg.last_given(f"model.{key}"):
             cfg.model[key] = stored[key]
 
 
@@ -163,6 +156,5 @@ SCHEMA = Schema(
     nullable=(*NULLABLE, *_NULLABLE),
     counts=("val.batch_size",),
     required=lambda cfg: ["betas", "val.guidance"],
-    answers=_HINTS,
     ancestor_of=_ancestor,
 )

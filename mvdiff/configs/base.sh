@@ -3,7 +3,7 @@
 #
 # The autoencoder in mvdiff/base comes from
 # python -m synth mvdiff data/base/vae --scenes 800 --size 64x64 --seed 100 --photos PHOTOS
-# python mvdiff/tools/make_tiny.py --data data/base/vae --out mvdiff/base --width 16 --minutes 20
+# python -m synth.tiny_parts --data data/base/vae --out mvdiff/base --width 16 --minutes 20
 set -e
 : "${1:?name a folder of images}"
 

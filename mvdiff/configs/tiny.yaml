@@ -5,7 +5,7 @@
 #   python mvdiff/train.py --config mvdiff/configs/tiny.yaml --data.pred_type mix --model.cd_attention_mid false --workspace workspace/mvdiff_tiny_1
 #   python mvdiff/train.py --config mvdiff/configs/tiny.yaml --init workspace/mvdiff_tiny_1 --from_scratch false --trainable_modules joint_mid --lr 5e-3 --workspace workspace/mvdiff_tiny_2
 #   python mvdiff/train.py --config mvdiff/configs/variation.yaml --debug --init variations --model.num_views 2
-init: mvdiff/tiny                    # a small trained autoencoder, a random image encoder: see mvdiff/tools/make_tiny.py
+init: mvdiff/tiny                    # a small trained autoencoder, a random image encoder: see synth/tiny_parts.py
 from_scratch: true
 data:
   root: data/tiny/mvdiff

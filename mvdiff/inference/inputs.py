@@ -1,6 +1,5 @@
 """The input of infer.py: an image of an object, framed like the training renderings."""
 
-import warnings
 from collections import Counter
 from pathlib import Path
 
@@ -17,6 +16,7 @@ from .masks import read_cut_out
 
 OBJECT_SIZE = 0.54  # an object's longer side as a fraction of the rendering's side, on average
 SIZE_RANGE = (0.4, 0.75)  # minimum and maximum of that fraction
+_LARGEST_CANVAS = 8192  # pixels; the square around a long strip would fill the memory
 
 
 def has_alpha(image: Image.Image) -> bool:
@@ -71,6 +71,9 @@ def frame_object(
         image = image.crop((left, top, right, bottom))
         image = image.resize((width, height), Image.Resampling.BICUBIC)
         side = size
+    elif side > _LARGEST_CANVAS:
+        image.thumbnail((_LARGEST_CANVAS, _LARGEST_CANVAS))
+        side = max(image.size)
     canvas = Image.new("RGBA", (side, side))
     canvas.paste(image, ((side - image.width) // 2, (side - image.height) // 2))
     canvas = canvas.resize((size, size), Image.Resampling.BICUBIC)
@@ -87,27 +90,24 @@ def read_input(
     published: bool = False,
     crop_inclusive: bool = False,
     size_range: tuple[float, float] = SIZE_RANGE,
-    warn: bool = False,
 ) -> dict[str, np.ndarray]:
     """Reads and frames an input image. Returns the network inputs "condition" and "clip".
 
     "condition" is (3, size, size) in [-1, 1], and "clip" is normalized for CLIP, as in training.
 
     path: a file, or an (H, W, 4) uint8 RGBA array.
-    assume_foreground: treat an image without alpha as all foreground, with a warning if `warn`.
+    assume_foreground: treat an image without alpha as all foreground; else refuse it.
     crop_inclusive: keep the object's last row and column even if `published`.
 
     For the other arguments see `frame_object`. Raises ValueError or OSError with the file's name.
     """
     image = Image.fromarray(path if isinstance(path, np.ndarray) else read_cut_out(path))
     name = "the input array" if isinstance(path, np.ndarray) else path
-    fault = "" if has_alpha(image) else f"{name}: the image has no alpha channel"
-    if fault and not assume_foreground:
-        remedy = "remove the background, add NAME_mask.png, or use --assume_foreground"
-        raise ValueError(f"{fault}: {remedy}")
-    if fault and warn:
-        remedy = "pass the file or an RGBA image of a cut-out object; read_image drops alpha"
-        warnings.warn(f"{fault}, so all of it counts as the object: {remedy}", stacklevel=4)
+    if not (assume_foreground or has_alpha(image)):
+        remedy = "remove the background, add NAME_mask.png, or use infer.py --assume_foreground"
+        if isinstance(path, np.ndarray):
+            remedy = "pass the file or an RGBA image of a cut-out object; read_image drops alpha"
+        raise ValueError(f"{name}: the image has no alpha channel: {remedy}")
     with storage.blame(name):
         rgba = frame_object(image, size, crop_size, published and not crop_inclusive, size_range)
     alpha = rgba[3:]

@@ -11,7 +11,7 @@ from common.settings import fill_in
 from common.tools.inference import add_device_options
 from common.weights import NAMES
 
-from ..weights import Networks, load_model, round_weights
+from ..weights import Networks, check_resolution, load_model, round_weights
 from . import settings
 
 
@@ -26,7 +26,7 @@ def add_network_options(parser: argparse.ArgumentParser, names: str = NAMES) -> 
     add("--resolution", type=count, help="image size in pixels; default: as in training")
     add("--steps", type=count, help="sampling steps; default: from the checkpoint, or 50")
     words = "sampler noise, 0 for deterministic; default: from the checkpoint, or 1"
-    add("--eta", type=float, default=1.0, help=words)
+    add("--eta", type=config.number(float, 0, 1), help=words)
     add("--seed", type=int, default=42, help="random seed; default: 42")
     add("--batch", type=count, default=4, help="objects per batch")
     add_device_options(parser, None, "on, if there is a GPU")
@@ -39,8 +39,6 @@ def open_networks(
 
     rounded: store the UNet's weights in the autocast dtype. It must then run in that precision.
     """
-    if args.variant:
-        print("--variant has no effect: .fp16 files are found automatically")
     with phase("load the weights"):
         networks = load_model(args.checkpoint, args.unet, "cpu")
     dtype = dist.autocast_dtype(args.amp or ("on" if device.type == "cuda" else "off"), device)
@@ -49,6 +47,7 @@ def open_networks(
     networks.unet.to(device)
     networks.frozen.cast(dtype).to(device)
     size = args.resolution or networks.unet.sample_size * networks.frozen.vae.stride
+    check_resolution(size, networks.frozen, "--resolution")
     return networks, size, dtype
 
 

@@ -17,16 +17,8 @@ from common.weights import find_weights, read_tensors
 from common.workspace import Workspace
 
 from ..model import UNet
-from ..weights import (
-    build_unet_config,
-    folder_of,
-    load_frozen,
-    mismatch,
-    read_config,
-    start_pipeline,
-    weights_folders,
-    write_part,
-)
+from ..weights import build_unet_config, check_resolution, folder_of, load_frozen, mismatch
+from ..weights import start_pipeline, weights_folders, write_part
 
 
 class Pipeline:
@@ -41,23 +33,11 @@ class Pipeline:
         self.frozen = load_frozen(self.roots, cfg.prediction_type)
         self.unet_config = build_unet_config(cfg, self.roots, self.frozen)
         self._exported: tuple[Path, int] | None = None  # a file of weights, and its time
-        if cfg.parts.unet_config and not saved:
-            self._warn_of_overruled()
+        if not saved:
+            check_resolution(cfg.data.resolution, self.frozen, "data.resolution")
         if dist.world_size() > 1:  # DDP makes only the UNet the same on all ranks
             networks = self.frozen.named_children()
             dist.check_same({f"the weights of parts.{name}": _digest(it) for name, it in networks})
-
-    def _warn_of_overruled(self) -> None:
-        """Warns of each value in `parts.unet_config` that a default of `model` has replaced."""
-        cfg = self.workspace.cfg
-        named = read_config(cfg.parts.unet_config, "unet")
-        for key in cfg.model:
-            if key.startswith("cd_attention") and cfg.data.pred_type not in ("joint", "mix"):
-                continue
-            used = self.unet_config.get(key)
-            if named.get(key) not in (None, used) and not cfg.last_given(f"model.{key}"):
-                fault = f"{key} is {used}, not {named[key]} as in {cfg.parts.unet_config}"
-                self.workspace.log.text(f"WARNING: {fault}: to change that, set model.{key}")
 
     def check(self, unet: UNet) -> None:
         """Raises ValueError if `unet` cannot learn with these parts and options."""

@@ -25,6 +25,7 @@ from ..nets.host import eval_mode
 from ..readers import count_objects
 from ..weights import first_unet, folder_of, read_trained, stored_config
 from .pipeline import Pipeline
+from .split import record_split
 from .validation import MEASURES, evaluate, named_pictures, validate
 
 Shown = dict[str, MultiViewDataset]  # the objects to sample, by their tag in TensorBoard
@@ -32,10 +33,10 @@ _CAPTION = "input, samples; ground truth below"
 _AMP = {None: "off", torch.bfloat16: "bf16", torch.float16: "fp16"}
 
 
-def open_sets(workspace: Workspace, frozen: Frozen) -> tuple[RunData, Shown]:
+def open_sets(workspace: Workspace, frozen: Frozen, saved: State) -> tuple[RunData, Shown]:
     """Opens the training, replay and held-out data. A new run also checks a few objects."""
     cfg, log = workspace.cfg, workspace.log
-    dataset, held_out, trained = open_data(cfg, frozen)
+    dataset, held_out, trained = open_data(cfg, frozen, saved.get("about", {}).get("held_out"))
     if cfg.data.check and workspace.origin != workspace.checkpoints:
         if not cfg.debug and not cfg.data.cache:
             log.text(dataset.check())
@@ -67,7 +68,10 @@ def about_unet(model: UNet, pipeline: Pipeline, sets: RunData, saved: State) -> 
     sampling = inference or settings.from_config(saved.get("about", {}).get("config") or {})
     unet_config = stored_config(pipeline.unet_config, cfg, frozen) | settings.for_config(sampling)
     others = [frozen.vae, frozen.image_encoder]
-    return about_weights(model, unet_config, inference, saved, folder_of, others)
+    about = about_weights(model, unet_config, inference, saved, folder_of, others)
+    if sets.held_out and not cfg.val.root:
+        about["held_out"] = record_split(cfg, sets.held_out.names)
+    return about
 
 
 def _choose_settings(pipeline: Pipeline, sets: RunData, saved: State) -> settings.Settings:

@@ -83,7 +83,6 @@ def small_form(text: str) -> tuple[str, list]:
         return text, extra
     options = {
         "--benchmark": "--steps 1 --resolution 32 --no-lpips",
-        "--num_validation_samples": "--steps 1 --num_validation_samples 1",
         "eval.py": "--steps 1 --limit 1",
         "infer.py": "--steps 1",
         "data.py check": "--resolution 32",

@@ -11,7 +11,7 @@ from runs import ROOT, call
 from test_mvdiff_data import write_object
 
 from mvdiff import cache as caches
-from mvdiff import sources, train
+from mvdiff import train
 from mvdiff.dataset import MultiViewDataset, open_data
 from mvdiff.tools import data as tools
 from mvdiff.weights import PARTS, TINY, load_frozen
@@ -88,7 +88,7 @@ def test_a_changed_object_is_refused_until_it_is_encoded_again(root, cache, tmp_
 
 
 def test_an_object_that_the_start_did_not_compare_is_refused_when_read(root, cache, monkeypatch):
-    monkeypatch.setattr(sources, "_COMPARED", 1)
+    monkeypatch.setattr(caches, "_COMPARED", 1)
     correct_normals(root, "ccc2")
     dataset = pickle.loads(pickle.dumps(opened(root, cache)))  # as a spawned worker gets it
     assert len(latents(dataset, NAMES[:2])) == 2

@@ -234,8 +234,7 @@ def test_the_network_sees_the_object_centred_at_the_crop_size(crop_size, infer, 
 def test_the_mesh_is_the_stool(infer, tmp_path, monkeypatch):
     monkeypatch.setattr(_fit, "COARSE_STEPS", 20)
     monkeypatch.setattr(_fit, "FINE_STEPS", 5)
-    said = infer("--mesh")
-    assert "views are poor" not in said
+    infer("--mesh")
     mesh = trimesh.load(tmp_path / "out/red/mesh.ply")
     vertices = np.array(mesh.vertices)[:, None]
     outside = np.maximum(BOXES[:, 0] - vertices, vertices - BOXES[:, 1]).max(-1).min(-1)

@@ -5,9 +5,10 @@ import shutil
 import pytest
 from test_mvdiff_data import make, write_object
 
-from mvdiff import dataset, train
+from mvdiff import train
 from mvdiff.readers import Renderings, list_objects
 from mvdiff.tools import data as tools
+from mvdiff.training.split import split_objects
 
 NAMES = ["aaa0", "bbb1", "ccc2"]
 
@@ -72,7 +73,7 @@ def test_a_rerun_with_a_damaged_object_holds_out_the_same_ones(photos, tmp_path)
     (photos / "ccc2" / "0.png").write_bytes(b"")
     assert len(tools.convert(photos, tmp_path / "out", 16, False)) == 1
     cfg = train.parse([f"data.root={tmp_path / 'out'}", "val.objects=1"])
-    assert [list(names) for names in dataset.split_objects(cfg)] == [NAMES[:2], NAMES[2:]]
+    assert [list(names) for names in split_objects(cfg)] == [NAMES[:2], NAMES[2:]]
 
 
 def test_hidden_folders_are_no_data(root, tmp_path):

@@ -149,19 +149,16 @@ def test_a_gpu_gives_the_mesh_of_a_cpu(views, short, tmp_path):
 # ------------------------------------------------------------------------------ folders
 
 
-def test_published_folders_give_the_same_views(views, tmp_path, capsys):
+def test_published_folders_give_the_same_views(views, tmp_path):
     published = read_views(write_slab(tmp_path / "published", published=True))
-    assert "in the front camera's axes (100% of the normals face" in capsys.readouterr().out
     for found, expected in zip(published, read_views(views), strict=True):
         assert np.array_equal(found, expected)
 
 
-def test_normals_of_renderings_are_rotated_into_the_front_axes(rendered, tmp_path, capsys):
+def test_normals_of_renderings_are_rotated_into_the_front_axes(rendered, tmp_path):
     """The cone's base is flat, so it has one normal in all views that show it."""
     _, folder = rendered
     views = read_views(folder)
-    output = capsys.readouterr().out
-    assert "in each view's own axes" in output and "WARNING" not in output
     x, y, z = -POSE[:3, 2]
     base = np.loadtxt(folder / "000_front_RT.txt")[:, :3] @ [x, -z, y]
     assert ((views.normals @ base > 0.999).sum((1, 2)) > 30).sum() >= 2
@@ -207,17 +204,11 @@ def test_faulty_views_get_one_line(words, views, tmp_path):
     assert not (tmp_path / "mesh.ply").exists()
 
 
-def test_other_cameras(rendered, views, tmp_path, capsys):
-    """Stored cameras are proof; outlines and normals that do not fit are only a sign."""
+def test_other_stored_cameras_are_refused(rendered, tmp_path):
     folder = shutil.copytree(rendered[1], tmp_path / "other")
     shutil.copy(folder / "000_right_RT.txt", folder / "000_front_right_RT.txt")
     with pytest.raises(ValueError, match=r"front_right_RT\.txt: this camera is 45 degrees from"):
         read_views(folder)
-    change(views, "*_right.png", lambda pixels: pixels.transpose(1, 0, 2).copy())
-    change(views, "normals*", lambda pixels: pixels ^ np.uint8([255, 255, 255, 0]))
-    read_views(views)
-    output = capsys.readouterr().out
-    assert "not from orthographic cameras" in output and "but only" in output
 
 
 # ------------------------------------------------------------------------------ files and scores

@@ -5,7 +5,6 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-import torch.nn.functional as F
 from repetitions import one_of
 from runs import ROOT
 from torch import nn
@@ -17,7 +16,6 @@ from mvdiff.nets.camera import DOMAINS, camera_angles, camera_vectors
 from mvdiff.nets.clip import CLIPVision
 from mvdiff.nets.diffusion import Diffusion
 from mvdiff.nets.vae import AutoencoderKL
-from mvdiff.tools import make_tiny
 from mvdiff.training.noise import draw, draw_step
 from mvdiff.training.pipeline import Pipeline
 from mvdiff.training.validation import score_object
@@ -120,37 +118,6 @@ def test_a_unet_under_2_million_parameters_by_the_training_config(widths, tmp_pa
     assert len(config["up_block_types"]) == len(unet.up_blocks)
     weights.write_part(tmp_path, "unet", config, unet)  # and its config says so
     assert same(weights.load_unet(tmp_path), unet)
-
-
-@pytest.mark.expensive
-@pytest.mark.parametrize("widths", one_of([[8, 16, 32, 32], [8, 16, 64, 64]], [8, 16, 32, 32]))
-def test_the_small_autoencoder_encodes_by_a_linear_map(widths):
-    """Its latents are principal components of 8 x 8 pixels."""
-    torch.manual_seed(0)
-    vae = AutoencoderKL(
-        latent_channels=6 * widths[-1] // 16,
-        block_out_channels=widths,
-        layers_per_block=1,
-        norm_num_groups=widths[-1] // 16,
-        scaling_factor=1.0,
-    )
-    images = F.interpolate(torch.rand(64, 3, 8, 8), size=(32, 32), mode="bilinear") * 2 - 1
-    components = make_tiny.principal_components(images, vae.latent_channels)
-    make_tiny.write_linear_encoder(vae, components)
-    make_tiny.start_decoder(vae, components)
-    with torch.no_grad():
-        latents, spread = vae.encode(images)
-        started = vae.decode(latents)
-    parts = components.parts * components.strength.sqrt().view(-1, 1, 1, 1)
-    blocks = (
-        torch.einsum("nkhw, kcyx -> nchywx", latents, parts) + components.mean[:, None, :, None]
-    )
-    halved = blocks.flatten(4, 5).flatten(2, 3)
-    error = (halved - F.avg_pool2d(images, 2)).square().mean().sqrt()
-    left_out = components.strength[-1]  # what follows is weaker
-    assert error < left_out and spread.max() < 0.01
-    colors = [F.avg_pool2d(x, 8).flatten() for x in (images, started)]
-    assert torch.corrcoef(torch.stack(colors))[0, 1] > 0.9  # what the decoder starts from
 
 
 # ------------------------------------------------------------------------------ UNet
@@ -321,7 +288,7 @@ def test_a_training_may_start_from_the_small_network():
 def test_how_to_sample_is_stored_with_the_weights(tmp_path):
     cfg = train.parse(["--init=small", "--val.guidance=[1.0,2.0]"])
     frozen = weights.load_frozen(weights.folders_of("small"), "epsilon")
-    tensors, unet_config = weights.read_unet(weights.SMALL)
+    tensors, unet_config, _ = weights.read_trained(weights.SMALL)
     stored = weights.stored_config(unet_config, cfg, frozen)
     torch.save({"model": tensors, "config": stored}, tmp_path / "unet.pt")
     unet, parts = weights.load_model("small", unet=tmp_path / "unet.pt")
@@ -339,12 +306,12 @@ def test_a_checkpoint_is_read_with_its_averaged_weights(tmp_path):
         torch.save(content, folder / f"00000020{part}.pt")
     torch.save({"step": 20}, folder / "latest.pt")
     for name in ("run", "run:20", "run/checkpoint/00000020.pt"):
-        read, _ = weights.read_unet(tmp_path / name)
+        read, *_ = weights.read_trained(tmp_path / name)
         assert all(torch.equal(read[key], value) for key, value in content["model"].items()), name
     best = folder.parents[1] / "begun" / "checkpoint" / "best.pt"  # stopped before a checkpoint
     best.parent.mkdir(parents=True)
     (folder / "00000020.pt").rename(best)
-    assert weights.read_unet(tmp_path / "begun")[1] == config
+    assert weights.read_trained(tmp_path / "begun")[1] == config
 
 
 @pytest.mark.expensive

@@ -76,7 +76,7 @@ def test_the_printed_command_gives_the_score_of_the_validation(coloured, tmp_pat
     output = script(*shlex.split(line)[2:], "--out", tmp_path / "scores.json")
     assert "settings: steps 3, guidance 1, eta 0.5," in output and "WARNING" not in output
     scores = json.loads((tmp_path / "scores.json").read_text())
-    assert list(scores) == ["guidance 1"]
+    assert [name for name in scores if name.startswith("guidance")] == ["guidance 1"]
     expected = metrics(coloured)[2]["val/psnr_unseen"]
     assert scores["guidance 1"]["mean"]["psnr_unseen"] == pytest.approx(expected, rel=1e-5)
 

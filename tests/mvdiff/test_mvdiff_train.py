@@ -147,7 +147,7 @@ def test_two_stages_evaluation_and_inference(renders, tmp_path, script):
     script(evaluation.main, *words.split(), "--out", tmp_path / "scores.json")
     assert "truth, autoencoded" in output and "2 objects, 4 views of 32 x 32" in output
     scores = json.loads((tmp_path / "scores.json").read_text())
-    assert list(scores) == ["input in every view", "ground truth, autoencoded", "guidance 2"]
+    assert list(scores)[:3] == ["input in every view", "ground truth, autoencoded", "guidance 2"]
     result = scores["guidance 2"]
     for key, value in result["mean"].items():
         assert logged[f"val/{key}"] == pytest.approx(value, rel=1e-3, abs=1e-3)

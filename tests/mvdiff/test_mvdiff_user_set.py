@@ -11,10 +11,11 @@ from test_mvdiff_train import small
 from torch.utils.data import DataLoader
 
 from mvdiff import loss, train, weights
-from mvdiff.dataset import MultiViewDataset, open_data, split_objects
+from mvdiff.dataset import MultiViewDataset, open_data
 from mvdiff.options import parse
 from mvdiff.training import sets
 from mvdiff.training.noise import noisy_batch
+from mvdiff.training.split import split_objects
 from mvdiff.weights import load_frozen, weights_folders
 
 SOURCE = """

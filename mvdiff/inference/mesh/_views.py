@@ -18,9 +18,6 @@ CAMERAS = normal_rotations("front")
 
 # An outline normal whose length is further from 1 than this contains background, and is discarded
 LENGTH_TOLERANCE = 0.05
-MIN_FACING = 0.8  # warn if a smaller fraction of the normals face their camera
-MIN_OVERLAP = 0.5  # warn if the mirrored masks of opposite views have a lower IoU
-HEIGHT_TOLERANCE = 0.2  # warn if the object's height varies between views by a larger fraction
 ANGLE_TOLERANCE = 2.0  # degrees between a stored camera and the expected one
 
 
@@ -51,7 +48,6 @@ def read_views(folder: Path) -> Views:
     images = _read_images(files)
     alpha = _find_alpha(images, files)
     masks = alpha >= 0.5
-    _check_outlines(folder, masks)
 
     # Pixels on the outline may be blended with the background
     clean = ndimage.binary_erosion(masks, np.ones((1, 3, 3)))
@@ -60,7 +56,7 @@ def read_views(folder: Path) -> Views:
         lengths = np.linalg.norm(normals, axis=-1)
         clean |= masks & (np.abs(lengths - 1) < LENGTH_TOLERANCE)
         normals = normals / lengths[..., None].clip(min=1e-6)
-        normals = _to_front_axes(folder, normals * clean[..., None])
+        normals = _to_front_axes(normals * clean[..., None])
     else:
         print(f"WARNING: {folder}: no normal maps, so the shape is fitted to the silhouettes only")
         normals = np.zeros((*masks.shape, 3), np.float32)
@@ -151,52 +147,15 @@ def _check_cameras(folder: Path) -> None:
             raise ValueError(f"{path}: {fault}: {remedy}")
 
 
-def _check_outlines(folder: Path, masks: np.ndarray) -> None:
-    """Warns if the silhouettes do not fit orthographic cameras on a horizontal ring.
-
-    The object should have the same height in all views, and opposite views should be mirror images.
-    Generated views satisfy this only roughly, so a mismatch does not prove that the cameras differ.
-    """
-    faults = []
-    heights = masks.any(2).sum(1)
-    if heights.min() < (1 - HEIGHT_TOLERANCE) * heights.max():
-        faults.append(f"the object is between {heights.min()} and {heights.max()} pixels high")
-    margin = max(1, masks.shape[1] // 64)  # pixels by which thin parts may miss each other
-    grown = ndimage.binary_dilation(masks, np.ones((1, 3, 3)), iterations=margin)
-    for view, opposite in (("front", "back"), ("right", "left")):
-        mask = grown[VIEWS.index(view)]
-        mirrored = grown[VIEWS.index(opposite), :, ::-1]
-        if (mask & mirrored).sum() < MIN_OVERLAP * (mask | mirrored).sum():
-            faults.append(f"the silhouettes of {view} and {opposite} are not mirror images")
-    if faults:
-        azimuths = ", ".join(map(str, AZIMUTHS.values()))
-        cause = f"the views are poor, or not from orthographic cameras at {azimuths} degrees"
-        print(f"WARNING: {folder}: {'; '.join(faults)}: {cause}")
-
-
-def _to_front_axes(folder: Path, normals: np.ndarray) -> np.ndarray:
+def _to_front_axes(normals: np.ndarray) -> np.ndarray:
     """Converts normals (V, R, R, 3) to the front camera's axes.
 
     infer.py stores normals in those axes, but renderings use each view's own axes, under the same
     file names. This picks the convention in which more normals face their camera.
     """
-    readings = {
-        "the front camera's axes": normals,
-        "each view's own axes": np.einsum("vij,vhwj->vhwi", CAMERAS, normals),
-    }
-    known = max(1, normals.any(-1).sum())
-    facing = {}
-    for name, candidate in readings.items():
-        cosines = np.einsum("vhwi,vi->vhw", candidate, CAMERAS[..., 2])
-        facing[name] = (cosines > 0).sum() / known
-    best = max(facing, key=lambda name: facing[name])
-    evidence = f"{facing[best]:.0%} of the normals face their camera"
-    if facing[best] < MIN_FACING:
-        cause = "they are inaccurate, or do not use the axes x right, y up, z towards the viewer"
-        print(f"WARNING: {folder}: assuming normals in {best}, but only {evidence}: {cause}")
-    else:
-        print(f"{folder}: the normals are in {best} ({evidence})")
-    return readings[best]
+    rotated = np.einsum("vij,vhwj->vhwi", CAMERAS, normals)
+    facing = lambda vectors: (np.einsum("vhwi,vi->vhw", vectors, CAMERAS[..., 2]) > 0).sum()
+    return max(normals, rotated, key=facing)
 
 
 def _extend(colors: np.ndarray, clean: np.ndarray, masks: np.ndarray) -> np.ndarray:
