@@ -132,7 +132,7 @@ def test_a_class_gives_the_losses_and_scores_of_its_files(file, images, tmp_path
 
     words = ("--checkpoint", tmp_path / "class", "--segmentation", "--limit=2")
     words += ("--no_check", "--width=96", "--height=72")
-    expected = scores(tmp_path / "a.json", *words, "--data", images)
+    expected = scores(tmp_path / "a.json", *words, "--data", images, "--split", ".index.txt")
     assert scores(tmp_path / "b.json", *words, "--data", f"{file}:Segmented") == expected
     assert "local_points.rel" in expected
 

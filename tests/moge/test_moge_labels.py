@@ -27,7 +27,7 @@ from moge import options as command_line
 from moge.agreement import faults_of
 from moge.dataset import open_data, open_replay
 from moge.readers import read_instance, write_instance
-from moge.training.loss_table import default_losses, losses_for
+from moge.training.loss_table import losses_for
 
 SIZE, VIEW = (320, 240), (200, 150)  # of the photo, and of a training view
 HILLS = 300.0
@@ -386,7 +386,7 @@ def test_a_mask_alone_needs_no_teacher_and_the_log_says_so(converted, tmp_path):
     ],
 )
 def test_a_typed_key_of_a_loss_changes_only_itself(key, value):
-    section = expected = default_losses(weights.build(V2))
+    section = expected = options().loss
     *path, last = key.split(".")
     for name in path:
         section = section[name]
@@ -415,14 +415,10 @@ def test_a_replayed_folder_counts_as_measured(words, label, converted):
 # ------------------------------------------------------------------------------ convert and check
 
 
-def test_a_far_plane_is_reported_with_its_remedy(converted, tmp_path):
-    source = write_frame(tmp_path / "frames", stored_depth("far_plane"))
-    convert(source, tmp_path / "set")
-    check = lambda folder: open_data(options("--data", str(folder))).sources[0].check()
-    assert "--max_depth" in check(tmp_path / "set")
-    assert "--max_depth" not in check(converted("far_plane"))
-    cut, exact = (read_instance(converted(kind) / "frames/0") for kind in ("far_plane", "exact"))
-    np.testing.assert_equal(cut, exact)
+def test_a_far_plane_is_dropped_without_an_option(converted, tmp_path):
+    convert(write_frame(tmp_path / "frames", stored_depth("far_plane")), tmp_path / "set")
+    found, exact = (read_instance(it / "frames/0") for it in (tmp_path / "set", converted("exact")))
+    np.testing.assert_equal(found["depth"], exact["depth"])
 
 
 @pytest.mark.parametrize(("wall", "slant"), [(5, 0), (12, 0), (40, 0.02)])

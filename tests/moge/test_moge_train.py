@@ -356,7 +356,8 @@ def test_evaluation_of_several_sets_and_a_baseline_of_ones_own(images, tmp_path,
     )
     words = f"""--config {tmp_path}/sets.json --baseline {tmp_path}/flat.py --limit 3
         --checkpoint small --fov_augmentation 3 --dump_pred --dump_gt --out {tmp_path}/both.json"""
-    assert call(eval.main, *words.split()) == 0
+    with pytest.raises(ValueError, match=r"val/0001/image\.jpg"):
+        call(eval.main, *words.split())
     assert "skipped 2 images" in capsys.readouterr().out
     content = json.loads((tmp_path / "both.json").read_text())
     left_out = {row["image"] for row in content["per_image"] if "left_out" in row}
