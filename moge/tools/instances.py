@@ -93,8 +93,10 @@ def _write_sequence(sequence: Sequence, stage: Stage, proof: Proof) -> dict[str,
             known = instance.depth[np.isfinite(instance.depth)]
             ranges[name] = float(known.min(initial=np.inf)), float(known.max(initial=0))
             stage.add(name, files, ranges[name])
-    if not ranges:
-        raise ValueError(faults[0] if faults else f"{source.path}: no frame has depth")
+    if faults and not ranges:
+        raise ValueError(faults[0])
+    if not ranges:  # the reader of a public set has counted a sequence without frames
+        return {"names": [], "faults": []}
     lows, highs = zip(*ranges.values(), strict=True)
     if not max(highs):
         unknown = proof.reasons() or "0, negative values and NaN mean unknown"
