@@ -15,8 +15,8 @@ import numpy as np
 from ..files import storage
 from ..files.cameras import Camera, read_camera, scale_camera
 from ..files.depth import DEPTHS, STRETCHED, check_scale, default_scale, far_plane, fit_depth
-from ..files.depth import in_metres, is_known, is_stretched, list_depths, read_stored, some_stored
-from ..files.depth import unit, without_marks
+from ..files.depth import in_metres, is_known, is_stretched, list_depths, map_matrix, read_stored
+from ..files.depth import some_stored, unit, without_marks
 from ..files.disk import tell_once
 from ..files.frames import MAP_NAME, has_aspect, list_frames, list_photographs, pair_with
 from ..files.images import read_alpha, read_image
@@ -118,6 +118,8 @@ def read_rgbd(
         if alpha is not None and alpha.any() and alpha.shape == photo.shape[:2]:
             is_clear = fit_depth(alpha, metres.shape) < 128
             _leave_out(metres, is_clear, "where the images are transparent")
+        if storage.is_file(mask := depth.with_name(f"{depth.stem}_mask.npy")):  # as in DIODE
+            _leave_out(metres, fit_depth(map_matrix(mask), metres.shape) == 0, "outside its mask")
         if is_metric:
             _leave_out(metres, far_plane(metres), "at a far plane, which is no surface")
         small = scale_camera(K, photo.shape[1::-1], metres.shape[::-1])
@@ -219,7 +221,7 @@ def check_unit(folder: Path, depths: list[Path], camera: Camera, depth_scale: fl
         usual = usual_unit(float(np.median(found)), 0.2)
         fault = f"the depth has the steps of a Kinect with {usual:g} units per metre"
         raise ValueError(f"{folder}: {fault}: pass --depth_scale {usual:g}, or the true unit")
-    known = np.concatenate([values[values > 0] for values in maps])
+    known = np.concatenate([it[(it > 0) & ~far_plane(in_metres(it))] for it in maps])
     if known.size and frames.is_metric(folder):
         middle = np.median(known) / default
         if not METRES[0] < middle < METRES[1]:

@@ -54,8 +54,10 @@ def parse_with_benchmark(parser: ArgumentParser, file: Path) -> Namespace:
     parser.add_argument("--benchmark", type=str.lower, choices=list(protocols), help=words)
     args = parser.parse_args()
     if args.benchmark:
-        parser.set_defaults(**protocols[args.benchmark].options)
+        parser.set_defaults(**protocols[args.benchmark].options, checkpoint=None)
         args = parser.parse_args()
+        if args.checkpoint is None:
+            parser.error("--benchmark compares with published scores: name a --checkpoint")
     return args
 
 
