@@ -13,7 +13,6 @@ import numpy as np
 
 from common import verdict
 from common.draw import captioned
-from common.files.depth import default_scale
 from common.rgbd import consistency as fit
 from common.rgbd.consistency import Frames, Match, Reading, View
 from common.verdict import Finding
@@ -130,7 +129,7 @@ def examine(reader: Reader, item: int) -> Finding:
     elif fit.fades_into_holes(some) and not verdict.proves(given, other, points):
         readings = [Reading(fit.FADED)]
     elif factor != 1:
-        readings.append(other_unit(reader, stored, factor, better, matches))
+        readings.append(other_unit(reader, item, stored, factor, better, matches))
     elif fit.is_resized(some) and not verdict.proves(given, other, points):
         readings = [Reading(fit.RESIZED)]
     elif blames_poses or (len(matches) > 2 and other < FIT / 2):
@@ -190,13 +189,19 @@ def other_centres(
 
 
 def other_unit(
-    reader: Reader, stored: np.ndarray, factor: float, frames: Frames, matches: list[Match]
+    reader: Reader,
+    item: int,
+    stored: np.ndarray,
+    factor: float,
+    frames: Frames,
+    matches: list[Match],
 ) -> Reading:
     """Depth, or else poses, in the unit that brings depth nearly this factor. frames: with it."""
     depth = reader.depth(stored)
-    depth_scale = reader.depth_scale or default_scale(stored)
-    key, scale, power = "pose_scale", getattr(reader, "pose_scale", 1.0), 1
-    if stored.dtype.kind in "iu" and 0.1 < np.median(depth[depth > 0]) * factor < 50:
+    middle = np.median(depth[depth > 0])
+    depth_scale, pose_scale = reader.units(item), getattr(reader, "pose_scale", 1.0)
+    key, scale, power = "pose_scale", pose_scale, 1
+    if 0.1 < middle * factor < 50 and (depth_scale != 1 or factor < 1 / 50):  # 1: floats in metres
         key, scale, power = "depth_scale", depth_scale, -1
     exact = scale * factor**power
     units = fit.usual_unit(exact, 0.4)  # that fits as well where a camera moves little
@@ -206,22 +211,15 @@ def other_unit(
     factor = (units / scale) ** power
     off = f"{max(factor, 1 / factor):.4g} times too {'small' if factor > 1 else 'large'}"
     # Traffic can mimic even a usual unit of poses, but not millimetres, and not at close range
-    may_be_drive = key == "pose_scale" and 0.1 < factor < 500 and np.median(depth[depth > 0]) > 3
+    may_be_drive = key == "pose_scale" and 0.1 < factor < 500 and middle > 3
     is_unusual = factor > 1 and units not in fit.UNITS
     if (may_be_drive or is_unusual) and frames(matches[0].a).is_scattered:
         return Reading(f"{_TRAFFIC}; otherwise depth is {off} relative to the poses")
-    is_float_class = isinstance(reader, UserClass) and stored.dtype.kind == "f"
-    if is_float_class and 0.1 < np.median(depth[depth > 0]) * factor < 50 < 1 / factor:
-        remedy = f"divide it by {1 / factor:.4g} in your data set class (float depth is in metres)"
-        return Reading(f"depth is {off} relative to the poses: {remedy}")
     # The data cannot tell which of the two is in metres
     if key == "depth_scale":
-        poses = getattr(reader, "pose_scale", 1.0) * factor
-        other = f"if the depth is right, use pose_scale={poses:.4g}"
-    elif stored.dtype.kind in "iu":
-        other = f"if the poses are right, use depth_scale={depth_scale / factor:g}"
+        other = f"if the depth is right, use pose_scale={pose_scale * factor:.4g}"
     else:
-        other = "if the poses are right, store the depth in metres"
+        other = f"if the poses are right, use depth_scale={depth_scale / factor:g}"
     fault = f"depth is {off} relative to the poses (Pi3X needs true metres: {other})"
     return Reading(fault, options={key: units})
 
