@@ -6,23 +6,11 @@ import cv2
 import numpy as np
 from torch import Tensor
 
-from common.draw import (
-    BLACK,
-    Scale,
-    at_height,
-    captioned,
-    colorize,
-    contact_sheet,
-    side_by_side,
-    stacked,
-    text_width,
-    with_captions,
-    with_title,
-    write,
-)
+from common.draw import BLACK, Scale, at_height, captioned, colorize, contact_sheet, side_by_side
+from common.draw import stacked, text_width, with_captions, with_title, write
 
 from .nets.geometry import transform
-from .samples import BATCH_KEYS
+from .sampling import BATCH_KEYS
 
 WHITE = (255, 255, 255)
 ERROR_LIMIT = "25%"  # what red stands for in the error of a `held_out_row`

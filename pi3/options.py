@@ -7,43 +7,21 @@ from pathlib import Path
 from typing import Any
 
 from common import options as parsing
-from common.command_line import (
-    SWITCH,
-    Idle,
-    check_choice,
-    check_numbers,
-    check_steps,
-    idle_encoder_rate,
-    inside,
-    is_overridden,
-    path_of,
-    put,
-    put_default,
-    refuse_mixture,
-)
+from common.command_line import SWITCH, Idle, check_choice, check_numbers, check_steps
+from common.command_line import idle_encoder_rate, is_overridden, path_of, put, put_default
+from common.command_line import refuse_mixture
 from common.config import Config
 from common.options import NULLABLE, Given, Options, Schema, yield_to
 from common.weights import ancestor_of
 
 from .model import Pi3
+from .readers import held_out_root
 from .weights import adopt_encoder, stored_arguments
 
 DEFAULTS = Path(__file__).parent / "configs" / "default.yaml"
 WEIGHT_OPTIONS = ("load_vggt", "vggt_path", "encoder_weights", "conf_init")  # beside `init`
 _RANDOM = "data.random_resolution"
 _SAMPLES = 20  # number of validation samples if the config sets none; the same as in own.yaml
-_HINTS = {
-    "length": "--steps sets the length of the schedule, or --epochs with --iters_per_epoch",
-    "schedule": "pi3 has a fixed schedule, cosine without warm-up; see lr_factor in train.py",
-    "ema": "pi3 keeps no moving average of the weights",
-    "optimizer": "pi3 always uses AdamW, with --lr, --encoder_lr, --weight_decay and --betas",
-    "exclude": "each data set has its own list of sequences to skip, such as data.folder.exclude",
-    "scored": "each data set has its own validation size, such as val.samples.folder",
-    "size": "data.resolution sets the width and height",
-    "augmentation": "data.augment turns augmentation on or off",
-    "pretrained": "encoder_weights sets the encoder's pretrained weights, with load_vggt=false",
-    "preserve": "preserve lists the outputs to distil from the initial model",
-}
 
 
 def parse(words: list[str], doc: str | None = None) -> Options:
@@ -72,6 +50,7 @@ def _translate(cfg: Options) -> None:
     check_steps(cfg)
     check_choice(cfg, "parallel", ("ddp", "fsdp"))
     check_choice(cfg, "conf_init", ("random", "point_decoder"))
+    check_choice(cfg, "conf_target", ("threshold", "exp"))
     check_choice(cfg, "model.enc_ffn", ("mlp", "swiglufused"))
     check_choice(cfg, "model.rope_angles", ("float32", "activation"))
     check_choice(cfg, "data.*.metres", SWITCH)
@@ -92,7 +71,8 @@ def _translate(cfg: Options) -> None:
     elif val:
         _set_val(cfg, val)
     used = _in_use(cfg.data.weights) + _in_use(cfg.val.samples)
-    check_numbers(cfg, "num_dec_blk_to_checkpoint", *(f"data.{name}.z_far" for name in used))
+    limits = [f"data.{name}.z_far" for name in used]
+    check_numbers(cfg, "num_dec_blk_to_checkpoint", "data.folder.depth_scale", *limits)
     epoch = cfg.iters_per_epoch or 0  # an empty one is refused after this
     if cfg.save_every is None:
         cfg.save_every = (cfg.ckpt_interval or 1) * epoch
@@ -132,7 +112,7 @@ def _set_data(cfg: Options, data: Given) -> None:
         return
     if section.test_root and Path(section.test_root) != former:  # a separate validation set
         return
-    held_out = inside(section.root, "val")
+    held_out = held_out_root(section.root)
     if section.test_root or name != "folder":  # for `folder`, `open_split` finds the split itself
         put_default(cfg, data, f"data.{name}.test_root", held_out)
     if held_out and not _in_use(cfg.val.samples):
@@ -147,7 +127,7 @@ def _set_val(cfg: Options, val: Given) -> None:
         raise ValueError(f"{fault}: set data.folder.root and val.samples.folder")
     refuse_mixture(val, len(names), keys)
     root = path_of(val)
-    put(cfg, val, keys[0], inside(root, "val") or root)
+    put(cfg, val, keys[0], held_out_root(root) or root)
     if not cfg.val.samples[names[0]]:
         put(cfg, val, f"val.samples.{names[0]}", _SAMPLES)
 
@@ -225,7 +205,6 @@ SCHEMA = Schema(
     nullable=(*NULLABLE, "clip_loss", "ckpt_interval", "val.samples.*", "*not_to_checkpoint"),
     counts=("iters_per_epoch",),
     required=_required,
-    answers=_HINTS,
     ancestor_of=partial(ancestor_of, folder=Path(__file__).parent),
     convert=_convert,
 )

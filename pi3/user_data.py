@@ -4,7 +4,8 @@ An item is a sequence of frames: a list, or any object that has a length and ret
 indexed. A frame is a dict:
 
 image        (H, W, 3) RGB in 0..255; frames may differ in size
-depth        (H, W) metres, or whole numbers in the unit of `depth_scale`; 0, negative, NaN: unknown
+depth        (H, W) in the unit of `depth_scale`; by default, floats are metres and whole numbers
+             millimetres. 0, negative, NaN: unknown
 intrinsics   (3, 3) or fx fy cx cy, in pixels whose centres are at whole numbers
 pose         (4, 4) or (3, 4), camera to world, OpenCV's axes
 
@@ -16,9 +17,9 @@ has_depth    if false, `depth` is not needed and only the cameras are trained
 has_normals  whether the depth is used to supervise normals
 is_metric    whether the depth is in metres. Alias: `in_metres`
 
-The last three flags default to true and must be the same in all frames of a sequence. All other
-keys go into the batch, and arrays of the image's size are cropped like the image. Frames whose
-pose is not finite are skipped.
+The last three flags default to true and must be the same in all frames of a sequence. Pi3X learns
+metres, so it requires `is_metric` beside float depth. All other keys go into the batch, and arrays
+of the image's size are cropped like the image. Frames whose pose is not finite are skipped.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -30,6 +31,7 @@ from typing import Any
 import numpy as np
 
 from common.errors import a_type
+from common.files.depth import check_scale
 from common.items import Item, Mistake
 from common.rgbd.consistency import WIDEST, field_of_view
 from common.rgbd.frames import Frame
@@ -37,15 +39,10 @@ from common.user_data import UserSet
 
 from . import sampling
 from .layouts.folder import check_form, to_opencv, without_scale
-from .samples import BATCH_KEYS
+from .sampling import BATCH_KEYS, LostPose
 
 _FLAGS = ("has_depth", "has_normals", "in_metres")
-_FAR = 500  # metres: a larger median depth suggests another unit
 _UNSET = {"mask_bg": "rand", "frame_window": 80}  # non-null defaults of options for file readers
-
-
-class LostPose(ValueError):
-    """A frame's pose is not finite, e.g. because tracking failed. Other frames remain usable."""
 
 
 class LabelledFrame(Frame):
@@ -70,7 +67,7 @@ class UserClass(sampling.Reader):
         self,
         root: str | Path,
         kind: str = "folder",
-        depth_scale: float = 1000.0,
+        depth_scale: float | None = None,
         pose_scale: float = 1.0,
         poses: str = "camera_to_world",
         axes: str = "opencv",
@@ -82,7 +79,9 @@ class UserClass(sampling.Reader):
         for name, value in for_files.items():
             if value is not None and value != _UNSET.get(name):
                 raise ValueError(f"{root}: `{name}` applies to files, not to a class: remove it")
-        check_form(depth_scale, poses, axes)
+        check_form(poses, axes)
+        if depth_scale is not None:
+            check_scale(depth_scale)
         self.depth_scale = depth_scale
         self.pose_scale = pose_scale
         self.poses = poses
@@ -93,6 +92,7 @@ class UserClass(sampling.Reader):
         self.kind = kind
         self.root = Path(root)
         self.left_out = ""
+        self.assumes_metres = False  # a frame has had float depth, and has not stated its unit
         self.source = UserSet(root)
         self.indices: Sequence[int] = range(len(self.source))  # indices into the user's data set
         self._flags: tuple[int, dict[str, bool]] = (-1, {})  # (item, flags) of the last frame read
@@ -106,23 +106,13 @@ class UserClass(sampling.Reader):
         ends = [self._first_posed(item, order) for order in (range(count), range(count)[::-1])]
         check_same_keys(self.source.where(item), [end.maps | end.others for end in ends])
         self._lengths[item] = count
-        flags = self._flags[1]
-        self._check_unit(ends[0].depth, flags["in_metres"])
-        return flags
+        return self._flags[1]
 
     def _first_posed(self, item: int, numbers: range) -> LabelledFrame:
         for number in numbers:
             with suppress(LostPose):
                 return self.frame(item, number)
         raise ValueError(f"{self.source.where(item)}: 'pose' is not finite in any frame")
-
-    def _check_unit(self, depth: np.ndarray, in_metres: bool) -> None:
-        known = depth[np.isfinite(depth) & (depth > 0)]
-        if depth.dtype.kind != "f" or not known.size:
-            return
-        if self.depth_scale != 1000 or (in_metres and np.median(known) > _FAR):
-            fault = "float 'depth' is read as metres, and depth_scale applies only to integers"
-            self.source.warn(f"{fault}: if it is not in metres, convert it in your data set class")
 
     def __len__(self) -> int:
         return len(self.indices)
@@ -204,6 +194,9 @@ class UserClass(sampling.Reader):
         flags = _flags_of(values)
         image = values.image("image")
         depth = _depth_of(values, flags["has_depth"])
+        is_stated = "is_metric" in values or "in_metres" in values or self.depth_scale
+        if flags["has_depth"] and depth.dtype.kind == "f" and not is_stated:
+            self.assumes_metres = True
         intrinsics = _intrinsics_of(values)
         if self.half_pixel:
             intrinsics[:2, 2] -= 0.5
@@ -254,7 +247,7 @@ def _flags_of(values: Item) -> dict[str, bool]:
 def _depth_of(values: Item, has_depth: bool) -> np.ndarray:
     """Returns a frame's depth (H, W), with 0 outside its valid mask.
 
-    The dtype is kept, because it determines the unit: `depth_scale` applies only to integers.
+    The dtype is kept, because it determines the default unit.
     """
     stored = values.value("depth")
     size = (values.sizes["H"], values.sizes["W"])

@@ -14,7 +14,7 @@ from common.files.images import read_image
 from common.files.storage import until_changed
 from common.rgbd.frames import Frame
 
-from ..colmap_text import Registered, read_cameras, read_images
+from ..colmap import Registered, read_cameras, read_images
 from .listed import ListedFrames
 
 MODEL = "dslr_calibration_jpg"

@@ -7,13 +7,17 @@ from pathlib import Path
 import numpy as np
 
 from common.files import storage
-from common.files.depth import check_scale, fit_depth, is_stretched, some_stored
+from common.files.cameras import Camera
+from common.files.depth import default_scale, fit_depth, in_metres, is_stretched, read_stored
+from common.files.depth import some_stored
 from common.files.disk import tell_once
-from common.files.frames import has_aspect, list_frames, pair_with
+from common.files.frames import list_frames, pair_with
 from common.files.index import InScenes, Listing
 from common.files.storage import list_folders
 from common.files.tables import is_pose, read_pose, with_pose
-from common.rgbd.frames import COLOUR, DEPTH, Frame, camera_of, list_pairs, part_of, read_frame
+from common.rgbd.folder import COLOUR, DEPTH, camera_of, check_unit, list_pairs, part_of, read_rgbd
+from common.rgbd.folder import unit_of
+from common.rgbd.frames import Frame
 
 from .. import sampling
 
@@ -54,13 +58,12 @@ def without_scale(pose: np.ndarray, source: object) -> np.ndarray:
     return pose / [scale, scale, scale, 1]
 
 
-def check_form(depth_scale: float, poses: str, axes: str) -> None:
-    """Raises ValueError if the depth scale, the pose direction or the axes are invalid."""
+def check_form(poses: str, axes: str) -> None:
+    """Raises ValueError if the pose direction or the axes are invalid."""
     if poses not in DIRECTIONS:
         raise ValueError(f"poses is {poses!r}, it must be {' or '.join(DIRECTIONS)}")
     if axes not in AXES:
         raise ValueError(f"axes is {axes!r}, it must be one of {', '.join(AXES)}")
-    check_scale(depth_scale)
 
 
 def is_sequence(folder: Path) -> bool:
@@ -70,40 +73,16 @@ def is_sequence(folder: Path) -> bool:
     return storage.is_dir(folder / "pose") and part_of(folder, COLOUR) is not None
 
 
-def read_files(
-    folder: Path,
-    image_name: str,
-    depth_name: str,
-    name: str,
-    depth_scale: float = 1000.0,
-    half_pixel: bool = False,
-    camera_name: str | None = None,
-) -> Frame:
-    """Reads a frame's image, depth, intrinsics and pose from the sequence `folder`.
-
-    Neither the depth unit nor the pose convention is converted.
-    name: the name of the pose file, without .txt.
-    """
-    photo = folder / image_name
-    camera = camera_of(folder, photo.stem, None, half_pixel, photo, camera_name)
-    if camera.depth_scale not in (None, depth_scale):
-        remedy = f"set depth_scale to {camera.depth_scale:g}"
-        raise ValueError(f"{folder}/camera.json specifies a different depth unit: {remedy}")
-    image, depth, K = read_frame(photo, folder / depth_name if depth_name else None, camera)
-    # Phones store depth at a different resolution than the image
-    if depth.shape != image.shape[:2] and has_aspect(image, depth.shape[::-1]):
-        depth = fit_depth(depth, image.shape)
-    return Frame(image, depth, K, read_pose(folder / "pose" / f"{name}.txt"))
-
-
 class RGBDFolder(sampling.Reader):
     """Reader for your own sequences. `root` is a sequence or a folder of sequences.
 
-    depth_scale: units per metre of integer depth maps. pose_scale: units per metre of the poses.
+    depth_scale: units per metre of the depth files; None: as the camera file states, or else
+        millimetres for integers and metres for floats. pose_scale: units per metre of the poses.
     poses: camera_to_world or world_to_camera. axes: the camera axes of the poses, see AXES.
     half_pixel: the intrinsics put the first pixel's centre at (0.5, 0.5), as COLMAP does, rather
         than at (0, 0).
     camera: the name of the camera, if the camera file describes several.
+    camera_size: the (width, height) that the intrinsics are for, in place of the file's.
 
     Frames without depth or without a finite pose are skipped. A sequence that has no depth/ folder
     is kept, with poses as its only labels.
@@ -119,7 +98,7 @@ class RGBDFolder(sampling.Reader):
     def __init__(
         self,
         root: str | Path,
-        depth_scale: float = 1000.0,
+        depth_scale: float | None = None,
         pose_scale: float = 1.0,
         poses: str = "camera_to_world",
         axes: str = "opencv",
@@ -127,8 +106,9 @@ class RGBDFolder(sampling.Reader):
         z_far: float | None = None,
         has_normals: bool = True,
         camera: str | None = None,
+        camera_size: tuple[int, int] | None = None,
     ):
-        check_form(depth_scale, poses, axes)
+        check_form(poses, axes)
         super().__init__(root, "folder")
         self.depth_scale = depth_scale
         self.pose_scale = pose_scale
@@ -136,6 +116,7 @@ class RGBDFolder(sampling.Reader):
         self.axes = axes
         self.half_pixel = half_pixel
         self.camera = camera
+        self.camera_size = camera_size
         self.z_far = z_far
         self.has_normals = has_normals
 
@@ -181,12 +162,39 @@ class RGBDFolder(sampling.Reader):
     def has_depth(self, item: int) -> bool:
         return all(depth for _, depth, _ in self.usable(item)[:1])  # all frames have depth, or none
 
+    def depth_files(self, item: int) -> list[Path]:
+        return [self.sequences[item] / depth for _, depth, _ in self.usable(item) if depth]
+
+    def camera_of(self, item: int, number: int = 0) -> Camera:
+        folder = self.sequences[item]
+        photo = folder / self.usable(item)[number][0]
+        camera = camera_of(folder, photo.stem, None, self.half_pixel, photo, self.camera)
+        return camera._replace(size=self.camera_size or camera.size)
+
     def frame(self, item: int, number: int) -> Frame:
         folder = self.sequences[item]
         image_name, depth_name, name = self.usable(item)[number]
-        form = self.depth_scale, self.half_pixel, self.camera
-        frame = read_files(folder, image_name, depth_name, name, *form)
-        return frame._replace(pose=self._converted(frame.pose))
+        depth_file = folder / depth_name if depth_name else None
+        camera = self.camera_of(item, number)
+        scale = unit_of(camera, self.depth_scale)
+        if depth_file and scale and scale < 1:  # metres per unit, unless the depth is floats
+            check_unit(folder, [depth_file], camera, scale)
+        photo = folder / image_name
+        image, depth, K, _ = read_rgbd(photo, depth_file, camera, scale, self.in_metres(item))
+        if depth.shape != image.shape[:2]:  # as of phones
+            depth = fit_depth(depth, image.shape)
+        return Frame(image, depth, K, self._converted(read_pose(folder / "pose" / f"{name}.txt")))
+
+    def depth(self, stored: np.ndarray) -> np.ndarray:
+        """The depth of a frame without what is too far. `frame` has applied the unit."""
+        depth = in_metres(stored)
+        if self.z_far:
+            depth[depth >= self.z_far] = 0
+        return depth
+
+    def units(self, item: int) -> float:
+        stated = unit_of(self.camera_of(item), self.depth_scale)
+        return stated or default_scale(read_stored(self.depth_files(item)[0]))
 
     def stored_pose(self, item: int, number: int) -> np.ndarray | None:
         if type(self) is not RGBDFolder:  # a subclass may change the poses
@@ -204,6 +212,5 @@ class RGBDFolder(sampling.Reader):
 
         Only a few readable maps are checked.
         """
-        folder = self.sequences[item]
-        maps = some_stored([folder / depth for _, depth, _ in self.usable(item) if depth])
+        maps = some_stored(self.depth_files(item))
         return bool(maps) and all(map(is_stretched, maps))

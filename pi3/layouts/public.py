@@ -62,6 +62,12 @@ class CO3D(sampling.Reader, co3d.CO3D):
         super().__init__(root, split, curated)
         self.mask_prob = {"on": 1.0, "off": 0.0, "rand": 0.5}[mask_bg]
 
+    def unlisted(self) -> list[str]:
+        """The downloaded categories that the published lists leave out, if there are any lists."""
+        listed = {path.name.rpartition("_")[0] for path in self.published_lists()}
+        others = [name for name in storage.list_folders(self.root) if listed and name not in listed]
+        return [it for it in others if storage.is_file(self.root / it / "frame_annotations.jgz")]
+
     def posed_image(self, item: int, number: int) -> tuple[np.ndarray, np.ndarray]:
         image, _, pose = self.view(item, number)
         return image, pose

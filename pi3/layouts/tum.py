@@ -18,7 +18,7 @@ from common.files.storage import until_changed
 from common.files.tables import read_table
 from common.rgbd.frames import Frame
 
-from ..colmap_text import make_pose
+from ..colmap import make_pose
 from .listed import ListedFrames, without_depth
 
 # Published calibrations of TUM's colour cameras: fx, fy, cx, cy; k1, k2, p1, p2, k3 of OpenCV.
@@ -34,9 +34,6 @@ class TUM(ListedFrames):
     """The freiburg3 sequences, whose camera has no distortion. Uses only images with a pose."""
 
     sought = "TUM sequence rgbd_dataset_freiburg3_NAME with groundtruth.txt"
-
-    def __init__(self, root: str | Path, split: str = "train", fewest: int = 2):
-        super().__init__(root, split, fewest)
 
     def folders(self) -> list[Path]:
         third = [folder for folder in self.subfolders() if "freiburg3" in folder.name]

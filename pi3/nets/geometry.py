@@ -4,6 +4,8 @@ Poses (..., 4, 4) are camera-to-world. Axes are OpenCV's: x right, y down, z for
 are at whole numbers. A point map (..., H, W, 3) holds a point for each pixel.
 """
 
+from collections.abc import Sequence
+
 import numpy as np
 import torch
 from torch import Tensor
@@ -118,12 +120,22 @@ def inference_size(
     return patch * max(1, columns), patch * max(1, rows)
 
 
-def window(shape: tuple[int, ...], first: tuple[int, ...], size: tuple[int, int]) -> Window:
+def usual_shape(shapes: Sequence[tuple[int, ...]]) -> tuple[int, ...]:
+    """Of the shapes (H, W, ...) of a scene's images, the one that the others are cropped to suit:
+    that with the median aspect ratio. Of two in the middle, the one nearer to the first image's.
+    """
+    ratios = np.log([shape[1] / shape[0] for shape in shapes])
+    middle = np.sort(ratios)[[(len(shapes) - 1) // 2, len(shapes) // 2]]
+    usual = middle[np.abs(middle - ratios[0]).argmin()]
+    return shapes[ratios.tolist().index(usual)]
+
+
+def window(shape: tuple[int, ...], whole: tuple[int, ...], size: tuple[int, int]) -> Window:
     """What a view of `size`, (width, height), shows of an image (H, W, ...), if it suits one of the
-    shape `first`: all, or the middle if its shape is another one: no camera fits squeezed images.
+    shape `whole`: all, or the middle if its shape is another one: no camera fits squeezed images.
     """
     height, width = shape[:2]
-    if (height, width) == tuple(first[:2]):
+    if (height, width) == tuple(whole[:2]):
         return 0.0, 0.0, width, height
     aspect = size[0] / size[1]
     across, down = min(width, aspect * height), min(height, width / aspect)

@@ -33,7 +33,7 @@ from common.files.depth import read_npz
 from common.files.disk import safe_join
 from common.files.storage import read_json
 from common.images import read_image
-from common.tools.results import check_results
+from common.tools.results import check_results, what_was_scored
 
 from ..augment import nearest
 from ..eval import report, score_all
@@ -149,7 +149,7 @@ def main() -> None:
     rows, problems = score_all({scene: scene for scene in frames}, score)
     if problems and dist.is_main():
         print("WARNING: some scenes were skipped, so the results are not comparable")
-    report(rows, problems, args.out, summary, "scene")
+    report(rows, problems, args.out, summary, "scene", about=what_was_scored(args))
 
 
 if __name__ == "__main__":

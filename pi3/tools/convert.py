@@ -5,8 +5,8 @@ python pi3/tools/convert.py -i outputs/pi3_conf -o my_model/     to upload, with
 python pi3/tools/convert.py -i outputs/pi3_conf -o mine.safetensors --lora_only    LoRA adapter
 python pi3/tools/convert.py -i pi3.safetensors --lora mine.safetensors -o merged.safetensors
 
-The output's extension selects the format. Warnings list the settings that the official code needs
-to give the same results.
+The output's extension selects the format. The official example.py takes only .safetensors, as other
+files have extra keys. Warnings list the settings that it needs to give the same results.
 """
 
 import json
@@ -40,10 +40,6 @@ _MEASURES = (*table_measures(True), *table_measures(False), *HEAD_LOSSES.values(
 _SYSTEM = publish.System(
     "pi3", "Pi3", "camera poses and 3-D points from images", "image-to-3d", _CODE, _MEASURES
 )
-_NOT_FLAT = (
-    'WARNING: this file has the extra keys "model" and "config", which strict loaders such as the'
-    " official example.py reject: for the official code, write a .safetensors file"
-)
 
 
 def main() -> None:
@@ -65,7 +61,6 @@ def main() -> None:
                 # `strict`, so the tensors are at the top as well. They are stored once.
                 content = weights | {"model": weights} | stored
                 content |= {"provenance": args.provenance} if args.provenance else {}
-                lines.append(_NOT_FLAT)
             with replacing(path) as new, open(new, "wb") as file:
                 torch.save(content, file)
         if args.to_folder:

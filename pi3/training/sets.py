@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from common.draw import Sheet
+from common.errors import some_of
 from common.log import Logger
 from common.options import Options
 from common.run_data import Read, RunData
@@ -11,18 +12,10 @@ from common.validation import Validation
 from common.workspace import Workspace
 
 from .. import agreement
-from ..dataset import (
-    Mixture,
-    describe_short_sequences,
-    open_data,
-    opened_sequences,
-    replay_reader,
-    root_of,
-    training_data,
-    with_held_out,
-)
+from ..dataset import Mixture, data_of_run, open_data, opened_sequences, replay_reader, root_of
 from ..draw import COLUMNS, ERROR_LIMIT, ROW_HEIGHT
 from ..layouts.folder import FOLDER_OPTIONS
+from ..layouts.public import CO3D
 from ..model import Pi3
 from ..nets.segformer import SegFormer
 from ..readers import depth_flags
@@ -43,16 +36,18 @@ def open_sets(workspace: Workspace) -> RunData:
         log.text(f"no validation on {root}, which is trained on: hold sequences out with --val")
     unchecked = [samples.readers[0] for samples in held_out.values()]
     if cfg.data.check and not workspace.origin:
-        for line in agreement.check(dataset.readers):
+        _refuse_unlisted(dataset)
+        lines = agreement.check(dataset.readers)
+        if cfg.data.replay and cfg.data.replay_from not in ("generated", None):
+            lines += agreement.check([replay_reader(cfg.data.replay_from)], way_out="")
+        for line in lines:
             log.text(line)
-        _check_replay(cfg, log)
     else:
         unchecked += dataset.readers
     for reader in unchecked:
         if reader.empty:
             log.text(f"WARNING: {reader.left_out}")
-    describe_short_sequences(dataset, cfg, log)
-    sets = with_held_out(training_data(dataset, cfg), held_out)
+    sets = data_of_run(dataset, held_out, cfg)
     sets.count = sum(map(len, dataset.readers))  # sequences
     sets.describe(log, workspace.has_new_data and not cfg.val.on_training)
     sets.prepare_classes(log)
@@ -70,14 +65,12 @@ def _is_training_data(
     return not trained.isdisjoint(opened_sequences(name, held_out[name].readers[0]).paths())
 
 
-def _check_replay(cfg: Options, log: Logger) -> None:
-    if cfg.data.replay and cfg.data.replay_from not in ("generated", None):
-        lines = agreement.check([replay_reader(cfg.data.replay_from)], way_out="")
-        for line in lines:
-            log.text(line)
-        if any(line.startswith("WARNING") for line in lines):
-            remedy = "correct its units and axes with tools/data.py convert"
-            log.text(f"data.replay_from does not use the options of data.folder: {remedy}")
+def _refuse_unlisted(dataset: Mixture) -> None:
+    for reader in dataset.readers:
+        if isinstance(reader, CO3D) and (names := reader.unlisted()):
+            fault = f"{reader.root}: no CATEGORY_train.jgz lists {some_of(names)}"
+            remedy = "add their lists, or remove all lists; data.check=false trains without them"
+            raise ValueError(f"{fault}: {remedy}")
 
 
 def sample_reader(sets: RunData, log: Logger) -> Read:
@@ -116,9 +109,9 @@ def build_validation(
 
 
 def _eval_options(name: str, cfg: Options) -> Iterator[object]:
-    """Yields the words with which eval.py repeats the validation on the set `name`."""
+    """Yields the words with which eval.py scores the held-out sequences of the set `name`."""
     section = cfg.data[name]
-    yield from ["--data", root_of(name, section, "test"), "--table"]
+    yield from ["--data", root_of(name, section, "test")]
     if name != "folder":
         yield from ["--kind", name]
     for key in FOLDER_OPTIONS if name == "folder" else ():

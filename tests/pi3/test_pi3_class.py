@@ -108,6 +108,8 @@ some_frames = lambda: [[frame(0, part=1), frame(1)]]
 no_sequence = lambda: [frame(0)]
 lost = lambda: [[frame(0, pose=np.full((4, 4), -np.inf)), *same()[0]]]
 millimetres = lambda: changed(lambda it: it | {"depth": it["depth"].astype(float)})
+metres = lambda **more: changed(lambda it: it | {"depth": it["depth"] / 1000} | more)
+said_metres = lambda: metres(is_metric=True)
 inverted = lambda: changed(lambda it: it | {"pose": np.linalg.inv(it["pose"])})
 """
 OPTIONS = """data.weights.tartanair=0 data.weights.folder=1 val.samples.tartanair=0
@@ -222,7 +224,7 @@ def test_frames_of_two_sizes_are_trained_on_checked_and_scored(home, tmp_path):
     words = ["--data", name, "--no_check", "--metrics", "depth", "--align", "median"]
     script("pi3/eval.py", "--checkpoint", "small", *words, "--out", tmp_path / "scores.json")
     scores = json.loads((tmp_path / "scores.json").read_text())["all"]
-    cropped = np.s_[10:-10, 13:-13]  # to the first frame's aspect ratio, as in infer.py
+    cropped = np.s_[10:-10, 13:-13]  # at a tie, to the first frame's aspect ratio, as in infer.py
     depths = [depth[cropped] if n % 2 else depth for n, (_, depth, _) in enumerate(walk(8)[:4])]
     assert scores["valid_pixels"] == sum((depth > 0).sum() for depth in depths)
 
@@ -275,6 +277,22 @@ def test_a_sequence_with_a_lost_pose_is_checked_and_scored(home):
 def test_float_millimetres_are_not_blamed_on_the_poses(home):
     finding = agreement.examine(find_reader(f"{home}/mine.py:millimetres"), 0)
     assert "divide it by 1000" in finding.fault and not finding.setting
+
+
+def test_depth_scale_divides_floats_too(home):
+    reader = open_reader("folder", f"{home}/mine.py:millimetres", depth_scale=1000)
+    expected = Mixture(home / "files").read(KEY)["depth"]
+    np.testing.assert_array_equal(Mixture([reader]).read(KEY)["depth"], expected)
+
+
+@pytest.mark.expensive
+def test_pi3x_learns_metres_only_from_floats_that_say_so(home, tmp_path):
+    words = "model.network=pi3x model.train_conf=true conf_freeze=false sky.ckpt=null".split()
+    words += "model.metric_dim=48 model.metric_heads=3 model.conv_widths=[16,16,16]".split()
+    words += ["max_steps=1", "val.samples.folder=0"]
+    assert "is_metric" in fit(f"{home}/mine.py:metres", tmp_path / "a", *words, code=2)
+    fit(f"{home}/mine.py:said_metres", tmp_path / "a", *words)
+    assert metrics(tmp_path / "a")[1]["loss/metric"] > 0
 
 
 MISTAKES = {

@@ -38,6 +38,7 @@ def train(home, run, *words, code=0) -> str:
         ("freeze_encoder=true lora=2 encoder_lr=1e-2", "--encoder_lr"),
         ("lora=2 lora_layers=[encoder.*] lr=1e-2", "--lr"),
         ("betas=[0.5,0.999]", "--betas"),
+        ("conf_target=expo", "conf_target"),
         ("loss.metric=2", "--loss.metric"),
         ("data.scannet.root=somewhere", "--data.scannet.root"),
         ("val.samples.folder=2", "train/one"),
@@ -84,14 +85,13 @@ def test_the_recipe_for_overfitting_validates_on_its_sequence(home, tmp_path):
     assert metrics(tmp_path)[1]["val/point_error"] > 0
 
 
-def test_the_printed_command_gives_the_table_in_the_units_of_the_run(home, tmp_path):
+def test_the_printed_command_scores_the_held_out_part_in_the_units_of_the_run(home, tmp_path):
     shutil.copytree(home / "train", tmp_path / "train")
     shutil.copytree(home / "other", tmp_path / "train/val")
     form = ["data.folder.depth_scale=500", "data.folder.half_pixel=true", "val.samples.folder=2"]
     output = train(tmp_path, tmp_path / "run", *TUNE, *form)
     _, *command = shlex.split(output.partition("Evaluate: ")[2])
     script(*command, "--metrics", "pose", "--out", tmp_path / "scores.json")
-    progress = json.loads((tmp_path / "run/progress.json").read_text())
-    table = json.loads((tmp_path / "scores.json").read_text())["table"]
-    for name in ("point_error", "abs_rel", "auc@30"):
-        assert table[name] == pytest.approx(progress["scores"][str(progress["best"])]["own"][name])
+    scores = json.loads((tmp_path / "scores.json").read_text())
+    assert list(scores["sequences"]) == ["two"]
+    assert (scores["options"]["depth_scale"], scores["options"]["half_pixel"]) == (500, True)

@@ -110,7 +110,7 @@ def test_a_strip_keeps_two_rows_when_it_is_shrunk(tmp_path):
     np.savetxt(source / "intrinsics.txt", [[2000, 0, 999.5], [0, 2000, 1.5], [0, 0, 1]])
     assert convert(source, tmp_path / "out", "--side", 100) == 0
     frame = RGBDFolder(tmp_path / "out").read(0, 1)
-    assert np.array_equal(frame.depth, np.full((2, 100), 1500))
+    assert np.array_equal(frame.depth, np.full((2, 100), 1.5))
     assert np.allclose(frame.intrinsics, [[100, 0, 49.5], [0, 1000, 0.5], [0, 0, 1]])
 
 

@@ -209,15 +209,16 @@ def test_point_clouds_of_a_rough_network_are_not_empty():
     g = torch.Generator().manual_seed(0)
     K = torch.tensor([[50.0, 0, 27.5], [0, 50, 20.5], [0, 0, 1]])
 
-    def kept(depth) -> float:
+    def kept(depth, is_asked=False) -> float:
         points = unproject(depth, K)[None].numpy()
-        keep = usable({"points": points, "local_points": points}, 0.1, "depth_normal")
+        keep = usable({"points": points, "local_points": points}, 0.1, "depth_normal", is_asked)
         return keep.mean()
 
     step = torch.full((42, 56), 2.0)
     step[:, 28:] = 4
     assert 0.9 < kept(step) < 1
-    assert kept(2 + torch.rand(42, 56, generator=g)) == 1
+    rough = 2 + torch.rand(42, 56, generator=g)
+    assert kept(rough) == 1 and kept(rough, is_asked=True) < 0.3
 
 
 def colmap_model(frames) -> tuple[list, list]:
@@ -356,16 +357,12 @@ def test_captures_become_sequences_that_fit(frames, tmp_path, capsys, write, for
     fit = re.search(r"8 frames, depth on \d+% of the pixels, .*; \w+ inliers: (\d+)%", output)
     assert int(fit[1]) > 60 and "WARNING" not in output
     reader = RGBDFolder(tmp_path / "out")
-    scale = None
     for number, (_, depth, pose) in enumerate(frames):
         frame = reader.read(0, number)
         assert np.allclose(frame.intrinsics, CENTRED)
-        stored = reader.depth(frame.depth)
-        known = (stored > 0) & (depth > 0)
-        ratio = np.median(stored[known] / depth[known])
-        scale = scale or ratio
-        assert ratio == pytest.approx(scale, rel=0.02)  # COLMAP's unit is any
+        known = (frame.depth > 0) & (depth > 0)
+        ratio = np.median(frame.depth[known] / depth[known])
+        assert ratio == pytest.approx(1, rel=0.02 if form else 1e-3)
         assert np.allclose(frame.pose[:3, :3], pose[:3, :3], atol=1e-5)
-        assert np.allclose(frame.pose[:3, 3], scale * pose[:3, 3], atol=0.02)
-    assert form or scale == pytest.approx(1, rel=1e-3)
+        assert np.allclose(frame.pose[:3, 3], pose[:3, 3], atol=0.02)
     assert reader.in_metres(0) == (write is not write_colmap)

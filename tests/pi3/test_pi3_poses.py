@@ -14,14 +14,13 @@ from test_pi3_own import walk, write_colmap
 
 from common import data
 from common.images import write_image
-from pi3 import agreement
+from pi3 import agreement, colmap
 from pi3.dataset import Mixture, unpack
 from pi3.layouts.folder import RGBDFolder, from_opencv
 from pi3.loss import total_loss
 from pi3.model import Pi3X
 from pi3.nets.geometry import make_poses, scale_poses
 from pi3.readers import open_reader
-from pi3.tools import colmap
 from pi3.training import pi3x_conditions
 from pi3.training import pi3x_loss as x_loss
 

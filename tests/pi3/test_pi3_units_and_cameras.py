@@ -13,6 +13,7 @@ from scipy.spatial.transform import Rotation
 from test_export import PI3
 
 from pi3 import export
+from pi3.inference.chunks import most_images
 from pi3.model import Pi3, Pi3X
 from pi3.nets.given import known_views
 
@@ -31,16 +32,23 @@ def warnings_of(**given) -> list[str]:
 
 
 @pytest.mark.parametrize(("name", "matrix"), [("intrinsics", K), ("poses", POSE)])
-def test_a_transposed_camera_is_named(name, matrix):
-    (line,) = warnings_of(**{name: [matrix, matrix.T]})
-    assert f"{name}[1]" in line and "transposed" in line
+def test_a_transposed_camera_is_refused(name, matrix):
+    with pytest.raises(ValueError, match=rf"{name}\[1\].*transposed"):
+        warnings_of(**{name: [matrix, matrix.T]})
+
+
+@pytest.mark.parametrize("focal", [0.8, 12])
+def test_normalised_intrinsics_are_refused(focal):
+    with pytest.raises(ValueError, match=r"intrinsics\[0\].*pixels"):
+        warnings_of(intrinsics=[[[focal, 0, 0.5], [0, focal, 0.5], [0, 0, 1]], K])
 
 
 def test_unusual_cameras_get_no_warning():
     padded = np.r_[POSE[:3], np.ones((1, 4))]
     for pose in (POSE, POSE[:3], np.eye(4), TURN, TURN + NOISE, padded, None):
         assert warnings_of(poses=[POSE, pose]) == []
-    for camera in (K, K + 3 * np.eye(3, k=1), K + NOISE[:3, :3], None):
+    tile = [[500, 0, 0.5], [0, 500, 0.5], [0, 0, 1]]
+    for camera in (K, tile, K + 3 * np.eye(3, k=1), K + NOISE[:3, :3], None):
         assert warnings_of(intrinsics=[K, camera]) == []
 
 
@@ -110,3 +118,16 @@ def test_only_the_file_of_pi3x_is_in_metres(network, tmp_path, monkeypatch):
     output = runs.script("pi3/infer.py", *words, "--out", tmp_path / "out")
     (line,) = (it for it in output.splitlines() if it.startswith("lengths"))
     assert ("metres" in line) == (network == "Pi3X")
+
+
+def test_a_file_has_the_settings_of_its_weights(tmp_path, monkeypatch):
+    monkeypatch.setattr(Pi3, "inference_settings", {"refine": True, "edge": "none"})
+    write_wall(tmp_path / "model.onnx", metadata_of("Pi3", monkeypatch))
+    assert export.OnnxPi3(tmp_path / "model.onnx").inference_settings == Pi3.inference_settings
+
+
+def test_the_chunks_of_a_file_leave_room_for_its_attention(tmp_path):
+    """The published network has 16 heads, and 1,296 tokens for each image."""
+    write_wall(tmp_path / "model.onnx", {})
+    count = most_images(export.OnnxPi3(tmp_path / "model.onnx"), 504 * 504, 16e9)
+    assert 12e9 < 4 * 16 * (1296 * count) ** 2 < 16e9

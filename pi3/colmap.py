@@ -6,21 +6,22 @@ dense/{images,sparse,stereo/depth_maps}, or dense/0/...            with dense de
 
 import struct
 from collections.abc import Callable, Sequence
+from itertools import zip_longest
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple
 
 import cv2
 import numpy as np
+from scipy.spatial.transform import Rotation
 
 from common.files import storage
 from common.files.cameras import Camera, pinhole
 from common.files.depth import in_metres
 from common.files.disk import safe_join
 from common.files.frames import has_dotted_counters, in_order, order_of
-from common.rgbd.frames import Frame, read_view
+from common.rgbd.folder import read_view
+from common.rgbd.frames import Frame
 from common.verdict import note_left_out
-
-from ..colmap_text import Registered, lines_of, make_pose, read_cameras, read_images
 
 SIDE = 800  # default for the longer side of the written images, in pixels
 
@@ -39,6 +40,13 @@ PARAMETERS = (3, 4, 4, 5, 8, 8, 12, 5, 4, 5, 12, 16, 4, 5, 3, 4, 6, 2)
 # The camera models that this module can undistort with OpenCV
 ONE_FOCAL = ("SIMPLE_PINHOLE", "SIMPLE_RADIAL", "RADIAL")
 UNDISTORTED = (*ONE_FOCAL, "PINHOLE", "OPENCV", "FULL_OPENCV")
+
+
+class Registered(NamedTuple):  # an image with a pose
+    name: str
+    camera: int
+    world_to_camera: np.ndarray  # (4, 4)
+    points: np.ndarray  # (n,) ids of the 3-D points observed in the image
 
 
 class Model(NamedTuple):
@@ -114,6 +122,43 @@ def read_text(folder: Path) -> Model:
     return Model(cameras, images, points)
 
 
+def read_cameras(folder: Path) -> dict[int, tuple]:
+    """Returns {camera id: (model, width, height, parameters)} from cameras.txt."""
+    cameras = {}
+    for line in filter(None, lines_of(folder / "cameras.txt")):
+        number, model, width, height, *parameters = line.split()
+        cameras[int(number)] = (model, int(width), int(height), [*map(float, parameters)])
+    return cameras
+
+
+def read_images(folder: Path) -> list[Registered]:
+    """Reads images.txt. An image has a line with its pose, then one with any keypoints."""
+    lines = lines_of(folder / "images.txt")
+    images = []
+    for line, seen in zip_longest(lines[::2], lines[1::2], fillvalue=""):
+        if not line:
+            continue
+        _, w, x, y, z, *t, camera, name = line.split(maxsplit=9)
+        pose = make_pose(t, (x, y, z, w))
+        points = np.array(seen.split()[2::3], np.int64)
+        images.append(Registered(name, int(camera), pose, points))
+    return images
+
+
+def lines_of(path: Path) -> list[str]:
+    """The lines of a text file, without comments."""
+    lines = [line.strip() for line in storage.read_text(path).split("\n")]
+    return [line for line in lines if not line.startswith("#")]
+
+
+def make_pose(t: Any, quaternion: Any) -> np.ndarray:
+    """Returns the pose (4, 4) for a translation `t` and a quaternion (x, y, z, w)."""
+    pose = np.eye(4)
+    pose[:3, :3] = Rotation.from_quat(quaternion).as_matrix()
+    pose[:3, 3] = t
+    return pose
+
+
 def is_good(error: float, views: int) -> bool:
     """Whether a point is reliable, given its reprojection error in pixels and number of views."""
     return error <= 2.5 and views >= 2
@@ -122,8 +167,8 @@ def is_good(error: float, views: int) -> bool:
 def colmap(source: Path, images: Path | None = None) -> Capture:
     """Returns the registered images of a COLMAP project as undistorted frames.
 
-    Depth comes from the dense depth maps, or else from the sparse points. The scene is scaled to a
-    median depth of 3. images: the folder of the photos.
+    Depth comes from the dense depth maps, or else from the sparse points. Lengths keep the model's
+    unit. images: the folder of the photos; dense maps have their own, undistorted ones.
     """
     models = {project: read_model(project.model) for project in find_projects(source)}
     size = lambda project: len(models[project].images)
@@ -140,17 +185,10 @@ def colmap(source: Path, images: Path | None = None) -> Capture:
     folder = images or project.images
     if project.depth_maps:
         folder = project.images
-        if images:
-            print(f"--images has no effect: the dense maps belong to {folder}")
     elif not folder.is_dir() and not images:
         folder = source.parent / "images"  # nerfstudio's layout: images/ next to colmap/
     if not folder.is_dir():
         raise ValueError(f"{folder}: no such folder: specify the image folder with --images")
-    depths = np.concatenate([depths_of(image, model.points)[:, 2] for image in model.images])
-    # Without any points there are only poses, which keep their scale
-    unit = 3 / np.median(depths[depths > 0]) if (depths > 0).any() else 1.0
-    if unit != 1:
-        print(f"{source}: lengths are multiplied by {unit:.6g}, so they are not metres")
 
     def with_files(image: Registered) -> tuple:
         # Prefer the geometric depth map, which is checked for consistency with other views
@@ -166,9 +204,7 @@ def colmap(source: Path, images: Path | None = None) -> Capture:
             is_kept = np.array([number in model.points for number in image.points.tolist()], bool)
             note_left_out("points with high error or one view", image.points >= 0, is_kept)
         depth = read_dense(found[0]) if found else sparse_depth(points, K, photo.shape[:2])
-        pose = np.linalg.inv(image.world_to_camera)
-        pose[:3, 3] *= unit
-        return Frame(photo, depth * np.float32(unit), K, pose)
+        return Frame(photo, depth, K, np.linalg.inv(image.world_to_camera))
 
     fractions = not has_dotted_counters([image.name for image in model.images])
     # Sort the images by folder, then by the numbers in their names
@@ -202,8 +238,8 @@ def sparse_depth(points: np.ndarray, K: np.ndarray, shape: tuple[int, int]) -> n
 
     Each point covers at least 3 x 3 pixels.
     """
-    points = points[points[:, 2] > 0.001]
-    x, y, _ = np.rint(K @ points.T / points[:, 2]).astype(int)
+    points = points[points[:, 2] > 0]
+    x, y, _ = np.rint(K @ points.T / points[:, 2]).clip(-1, max(shape)).astype(int)
     reach = int(1.5 * max(1, max(shape) / SIDE))
     inside = (x >= reach) & (y >= reach) & (x < shape[1] - reach) & (y < shape[0] - reach)
     note_left_out("points at or beyond the images' border", np.ones_like(inside), inside)
