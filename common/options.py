@@ -10,7 +10,7 @@ from that included model, and `with_lora` if `lora` is set.
 import os
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from functools import partial
 from itertools import pairwise
@@ -68,7 +68,7 @@ class Schema:
     nullable: Sequence[str] = NULLABLE  # patterns of the numbers and switches that may be null
     counts: Sequence[str] = ()  # numbers that must be at least 1
     required: Callable[["Options"], Iterable[str]] = lambda cfg: ()  # others that cannot be null
-    answers: Mapping[str, str] = field(default_factory=dict)  # for `hints.answer`
+
     # "small", "base" or "none": the included model that initial weights descend from
     ancestor_of: Callable[[str], str] = lambda name: "none"
     # (name, value) in our form, where the official trainer writes a value differently
@@ -247,7 +247,7 @@ def _is_among(key: str, patterns: Sequence[str]) -> bool:
     return any(fnmatchcase(key, pattern) for pattern in patterns)
 
 
-# ------------------------------------------------------------------------------ hints
+# ------------------------------------------------------------------------------ help
 
 SHARED_HELP = """\
 Options of all five trainers:
@@ -267,58 +267,6 @@ Options of all five trainers:
   --lora RANK           fine-tune with LoRA
   --overfit             repeat the first step's batches, to check that the loss falls
   --workspace OUT       run folder; rerun the same command to resume"""
-
-# Option names that other trainers use, by topic. The first matching topic wins.
-_TOPICS = {
-    "output": "out output out_dir outdir output_dir save_dir log_dir logdir name",
-    "resume": "resume resume_from* auto_resume",
-    "device": "device devices gpu gpus num_gpus cuda cpu local_rank",
-    "length": "epochs num_epochs max_epochs iters_per_epoch iters iterations num_steps",
-    "stop": "max_steps_per_run",
-    "precision": "amp_dtype precision mixed_precision fp16 bf16",
-    "mismatch": "init_strict",
-    "saving": "ckpt_interval",
-    "schedule": "warmup* lr_warmup* lr_scheduler lr_scheduler.* scheduler",
-    "ema": "ema ema_decay ema_warmup use_ema",
-    "rate": "learning_rate optimizer.params.0.lr",
-    "encoder": "encoder_lr backbone_lr freeze_encoder freeze_backbone trained_stages",
-    "optimizer": "optimizer optimizer.* betas eps",
-    "exclude": "data.exclude data.*.exclude data.invalid_list",
-    "validation": "val.dataset val.datasets val.datasets.* data.*.test_root",
-    "data": "data.datasets data.datasets.* data.*.root data.path data_dir data_root dataset",
-    "scored": "val.videos val.pairs val.images val.objects val.samples val.samples.*",
-    "size": "data.resolution data.image_sizes model.input_size data.area_range image_size",
-    "augmentation": "data.augment data.image_augmentation",
-    "pretrained": "resnet18 backbone_weights encoder_weights cnn_checkpoint vit_checkpoint",
-    "preserve": "preserve train_visibility",
-}
-# Hints that apply to all five trainers. Each trainer's options.py adds its own.
-_ANSWERS = {
-    "output": "--workspace sets the run's folder",
-    "resume": "run the same command again to resume; --checkpoint selects another step or run",
-    "device": "a GPU is used if there is one; choose it with CUDA_VISIBLE_DEVICES (empty for the"
-    " CPU), and use torchrun for several",
-    "length": "--steps sets the length of the schedule",
-    "stop": "--max_steps stops at a given step",
-    "saving": "--save_every sets the steps between checkpoints",
-    "precision": "--amp sets the precision: bf16, fp16 or off",
-    "mismatch": "--init_allow lists the layers that may differ from the initial weights",
-    "rate": "--lr sets the learning rate",
-    "encoder": "--encoder_lr sets the encoder's learning rate, and --freeze_encoder freezes it",
-    "validation": "--val (val.root) sets the validation data",
-    "data": "--data (data.root) sets the training data",
-}
-
-
-def answer_for(key: str, answers: Mapping[str, str]) -> str:
-    """Returns a hint on this trainer's equivalent of another trainer's option `key`, or "".
-
-    answers: this trainer's own hints, by topic.
-    """
-    for topic, patterns in _TOPICS.items():
-        if any(fnmatchcase(key, pattern) for pattern in patterns.split()):
-            return answers.get(topic) or _ANSWERS.get(topic, "")
-    return ""
 
 
 def suggestion(key: str, names: Mapping[str, str]) -> str:
@@ -554,17 +502,12 @@ def _take(
     cfg.given.append(Given(name, key, config.wrap(value), file))
     if key in cfg.schema.shorthands:
         return
-    answer = answer_for(key, cfg.schema.answers)
-    is_plain = value and not isinstance(value, dict)
-    if answer and is_plain and isinstance(find(cfg.defaults, key), dict):
-        raise ValueError(f"'{key}' must be a section of keys, not {value!r}: {answer}")
     try:
         cfg.assign(key, value, file)
     except KeyError:
         known = {other: _key_of(other, aliases) for other in aliases if aliases[other]}
         known |= _SHORT | {other: other for other in flatten(cfg.defaults)}
-        hint = f"{answer}." if answer else suggestion(key, known)
-        hint = hint or "this trainer has no such option."
+        hint = suggestion(key, known) or "this trainer has no such option."
         raise ValueError(f"unknown key '{key}': {hint} `--help all` lists every key") from None
 
 
