@@ -12,19 +12,9 @@ from pathlib import Path
 
 import numpy as np
 
-from common.files.cameras import (
-    Calibrated,
-    Calibration,
-    ambiguous,
-    by_name,
-    check_focal,
-    check_lens,
-    normalised,
-    read_calibration,
-    scale_camera,
-    scope_of,
-)
-from common.files.storage import until_changed
+from common.files.cameras import Calibrated, Calibration, ambiguous, by_name, check_centre
+from common.files.cameras import check_focal, check_lens, read_calibration, scale_camera, scope_of
+from common.files.storage import blame, until_changed
 
 # Words in a section's name that tell the parts of one rig apart, and not two rigs
 _OF_RIG = r".|left|right|cam(era)?s?|(un)?rect.*|raw|number"
@@ -64,16 +54,15 @@ def read_camera(
         unusual.append("cx and cy are 0 (never set): using the image centre")
     if baseline is None:
         unusual.append(check_baseline(path, metres))
+    if size and calibrated and not made_for:
+        check_aspect(path, calibrated, size)
     made_for = made_for or calibrated
     if size and made_for:
         K = scale_camera(K, made_for, size)
         doffs *= size[0] / made_for[0]
-        if abs(size[0] * made_for[1] / (size[1] * made_for[0]) - 1) >= 0.02:
-            sizes = f"images of {made_for[0]}x{made_for[1]}, but these are {size[0]}x{size[1]}"
-            depth = "the depth is right if they were stretched, and wrong if they were cropped"
-            unusual.append(f"the calibration is for {sizes}: {depth}")
     elif size and np.isfinite(K).all():
-        unusual.append(check_centre(path, K, size))
+        with blame(path):
+            check_centre(K, size[::-1], "pass --intrinsics_size {} {}".format)
     for line in filter(None, unusual):
         say(f"WARNING: {path}: {line}")
     found = {"fx": K[0, 0], "fy": K[1, 1], "cx": K[0, 2], "cy": K[1, 2]}
@@ -273,17 +262,12 @@ def check_baseline(path: Path, baseline: float) -> str:
     return f"a baseline of {baseline:g} m is unusual: confirm it with --baseline {baseline:g}"
 
 
-def check_centre(path: Path, K: np.ndarray, size: tuple[int, int]) -> str:
-    """Returns a warning if the principal point suggests another image size, else "".
-
-    Raises ValueError if the principal point lies outside the image.
-    """
-    x, y = normalised(K, size[::-1])[:2, 2]
-    point = f"the principal point ({K[0, 2]:.0f}, {K[1, 2]:.0f})"
-    option = "pass the calibration's image size as --intrinsics_size WIDTH HEIGHT"
-    option += f"; for tiles or crops, confirm it with --intrinsics_size {size[0]} {size[1]}"
-    if not (0 < x < 1 and 0 < y < 1):
-        raise ValueError(f"{path}: {point} lies outside the {size[0]}x{size[1]} images: {option}")
-    if abs(x - y) < 0.1 * max(x, y) and not 0.35 < (x + y) / 2 < 0.65:
-        return f"{point} suggests images of about {x + y:.2g} times this size: {option}"
-    return ""
+def check_aspect(path: Path, calibrated: tuple[int, int], size: tuple[int, int]) -> None:
+    """Raises ValueError if images of `size` may be either stretched or cropped."""
+    if abs(size[0] * calibrated[1] / (size[1] * calibrated[0]) - 1) < 0.02:
+        return
+    option = "--intrinsics_size {} {}".format
+    fault = f"it is for images of {calibrated[0]}x{calibrated[1]}, not {size[0]}x{size[1]}"
+    stretched = f"if they were stretched, pass {option(*calibrated)}"
+    cropped = f"if they were cropped, correct cx and cy, and pass {option(*size)}"
+    raise ValueError(f"{path}: {fault}: {stretched}; {cropped}")

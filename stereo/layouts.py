@@ -6,7 +6,7 @@ A new form is one more entry of LAYOUTS.
 import bisect
 import os
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from common.files.images import IMAGES
@@ -15,6 +15,9 @@ from .codec import FLOATS
 
 MAPS = ("disparity", "right_disparity", "mask", "shown")  # of a pair, beside its images
 PICTURE_CODECS = ("fsd", "match", "middlebury")  # files of numbers hold pixels instead
+TRAIN, VAL, TEST = range(3)  # the parts of a set
+# A folder's name in lower case: what comes before the word for a part, that word, and the rest
+_PART = re.compile(r"(.*?)(?<![a-z])(train(?:ing)?|test(?:ing)?|e?val(?:id(?:ation)?|uation)?)(.*)")
 
 
 class Pair(NamedTuple):
@@ -201,6 +204,42 @@ def find_pairs(
     alone = [name for name in lacking if name not in pairs and lacking[name].left not in used]
     alone = [lacking[name] for name in sorted(alone) if not held_back(lacking[name])]
     return [pairs[name] for name in sorted(pairs)], alone
+
+
+def parts_of_folders(folders: Sequence[str], trained: Sequence[str] = ()) -> list[int]:
+    """TRAIN, VAL or TEST for each folder of left images, which is relative to the set's root.
+
+    A folder named test or val, in any spelling, is held out if a train folder lies beside it:
+    Test beside Train, val2017 beside train2017, test_hard beside train. So is SceneFlow's TEST, and
+    DrivingStereo's test part if its training part is anywhere.
+    trained: names of folders that the user wants to train on anyway.
+    """
+    found = [list(_part_folders(folder)) for folder in folders]
+    kind = lambda rest: rest.strip("-_. 0123456789")
+    training = {(at, kind(rest)) for each in found for _, at, part, rest in each if part == TRAIN}
+    anywhere = ["TEST"]
+    if any("train-left-image" in folder for folder in folders):
+        anywhere.append("test-left-image")
+
+    def is_held_out(name: str, at: str, part: int, rest: str) -> bool:
+        is_beside = (at, kind(rest)) in training
+        is_beside |= (at, "") in training and not rest[:1].isalpha()
+        return part != TRAIN and name not in trained and (is_beside or name in anywhere)
+
+    return [next((it[2] for it in each if is_held_out(*it)), TRAIN) for each in found]
+
+
+def _part_folders(path: str) -> Iterator[tuple[str, str, int, str]]:
+    """Of each folder in a path that has the word for a part in its name: that name, the path up to
+    the word, the part, and the rest of the name.
+    """
+    above = ""
+    for name in path.split("/"):
+        if found := _PART.fullmatch(name.lower()):
+            before, word, rest = found.groups()
+            part = {"tr": TRAIN, "te": TEST}.get(word[:2], VAL)
+            yield name, above + before, part, rest
+        above += f"{name}/"
 
 
 def find_layout(

@@ -102,7 +102,9 @@ def multi_scale_loss(
     maps = out["preds"]
     if len(weights) == 3:
         maps = [F.avg_pool2d(maps[-1], size) / size for size in (4, 2, 1)]
-    if loss_type != "smooth_l1":
+    if loss_type not in ("smooth_l1", "l1"):
+        raise ValueError(f"loss_type '{loss_type}' must be smooth_l1 or l1")
+    if loss_type == "l1":
         beta = 0.0
     loss = 0.0
     for pred, weight in zip(maps, weights, strict=True):
@@ -166,6 +168,8 @@ def initial_disparity_loss(out: dict, truth: Tensor, mask: Tensor) -> Tensor:
 
 def sequence_weights(count: int, gamma: float, mode: str = "plain") -> list[float]:
     """Weights growing by 1 / gamma up to 1; mode adjusted: from gamma^15, as in RAFT-Stereo."""
+    if mode not in ("plain", "adjusted"):
+        raise ValueError(f"gamma_mode '{mode}' must be plain or adjusted")
     if mode == "adjusted" and count > 1:
         gamma = gamma ** (15 / (count - 1))
     return [gamma ** (count - 1 - i) for i in range(count)]
@@ -182,36 +186,17 @@ FUNCTIONS = {
 }
 
 
-class _NotInBatch(KeyError):
-    """A loss has asked the batch for a key that it lacks."""
-
-
-class _Batch(dict):
-    def __missing__(self, key: str):
-        raise _NotInBatch(key)
-
-
-def check_losses(table: dict, iters: int, batch: dict | None = None) -> list[str]:
-    """Try each term on a batch, by default on a small map. ValueError names one that cannot be
-    computed. Returns those that could not be tried, as they read the output of an added head or,
-    if no batch is given, a key of the data.
-    """
-    is_real = batch is not None
-    if batch is None:
-        truth = torch.ones(1, 16, 16)
-        batch = {"disparity": truth, "disparity_mask": truth > 0, "label": torch.zeros(1)}
-    pred = torch.ones_like(batch["disparity"])[:, None]
-    out = {"init": F.avg_pool2d(pred, 4), "preds": [pred] * iters}
-    untried = []
+def check_losses(table: dict, iters: int) -> None:
+    """Try each term on a small map. ValueError names one that cannot be computed."""
+    truth = torch.ones(1, 16, 16)
+    batch = {"disparity": truth, "disparity_mask": truth > 0, "label": torch.zeros(1)}
+    out = {"init": torch.ones(1, 1, 4, 4), "preds": [truth[:, None]] * iters}
     for label, terms in table.items():
         for name, term in terms.items():
             try:
-                total_loss(out, _Batch(batch), {label: {name: term}})
-            except _MissingKey as error:
-                if is_real and isinstance(error.__cause__, _NotInBatch):
-                    raise
-                untried.append(f"{label}.{name}")
+                total_loss(out, batch, {label: {name: term}})
+            except _MissingKey:  # it reads an added head, or a key of the data
+                continue
             except (AttributeError, KeyError, RuntimeError, TypeError, ValueError) as error:
                 known = f"available functions: {', '.join(FUNCTIONS)}"
                 raise ValueError(f"loss.{label}.{name}: {error!r}; {known}") from None
-    return untried

@@ -4,36 +4,22 @@ from collections.abc import Callable, Iterator, Sequence
 from fnmatch import fnmatchcase
 from functools import partial
 from pathlib import Path
+from typing import Any
 
+import torch
 from torch import nn
 
 from common import command_line, config, schedule
 from common import options as parsing
-from common.command_line import (
-    Idle,
-    add_group,
-    beside,
-    check_choice,
-    check_loss_rows,
-    check_numbers,
-    follows_data,
-    groups_naming,
-    idle_encoder_rate,
-    inherited,
-    inside,
-    is_overridden,
-    number_of,
-    only_entry,
-    path_of,
-    put,
-)
+from common.command_line import Idle, add_group, beside, check_choice, check_loss_rows
+from common.command_line import check_numbers, follows_data, groups_naming, idle_encoder_rate
+from common.command_line import inherited, is_overridden, number_of, only_entry, path_of, put
 from common.options import Given, Options, Schema
 from common.weights import ancestor_of
 
-from .dataset import STEREO_AUGMENTATIONS, StereoSet, augmentations
-from .loss import check_losses
+from .dataset import STEREO_AUGMENTATIONS, StereoSet, augmentations, part_in, val_beside
+from .loss import FUNCTIONS, check_losses
 from .model import FoundationStereo
-from .training import initial_term
 from .weights import DEFAULTS, arguments_of, file_of, lacks_range, read_network
 
 _ENCODER = ("feature.stem", "feature.stages")  # the EdgeNeXt
@@ -42,19 +28,6 @@ _AUGMENTATION_OF = {
     "vertical_flip_probability": "vertical_flipping",
     "erase_scale": "eraser",
     "jitter": "jittering",
-}
-_HINTS = {
-    "length": "stereo does not count epochs; --steps sets the length of the schedule",
-    "schedule": "the warm-up and the decay are in the section lr_scheduler, usually in the"
-    " expression lr_scheduler.params.lr_lambda",
-    "ema": "--ema and --ema_decay set the moving average of the weights",
-    "optimizer": "the section optimizer takes a class of torch.optim as optimizer.type, and its"
-    " arguments, such as optimizer.betas",
-    "exclude": "data.datasets.0.exclude lists the pairs to skip",
-    "scored": "val.pairs limits the number of validation pairs",
-    "size": "data.image_sizes lists the crops as [width, height]",
-    "augmentation": "data.image_augmentation lists the augmentations",
-    "pretrained": "cnn_checkpoint and vit_checkpoint set the encoders' pretrained weights",
 }
 
 
@@ -71,18 +44,61 @@ def parse(words: list[str], doc: str | None = None) -> Options:
 def complete(cfg: Options, say: Callable[[str], None] = print) -> None:
     """In a new run, fills in the options that the initial weights decide, and a missing loss."""
     _refuse_replaced_rates(cfg)
-    initial_term.add_if_missing(cfg, say)
+    add_initial_term(cfg, say)
     if cfg.init:
         _adopt_weights(cfg, say)
     if cfg.is_chosen("train_iters") and not cfg.is_chosen("val.iters"):
         cfg.val.iters = max(cfg.val.iters, cfg.train_iters)  # the weights are run with these
 
 
+def add_initial_term(cfg: config.Config, say: Callable[[str], None]) -> None:
+    """Adds a loss term for the initial disparity to `cfg.loss` if no term trains it.
+
+    The iterations start from a detached copy of the initial disparity, so its head learns only from
+    a direct loss. The losses in stereo_v1.json supervise only the iterations.
+    """
+    rows = {label: row for label, row in cfg.loss.items() if any(map(_counts, row.values()))}
+    terms = [term for row in rows.values() for term in row.values()]
+    if any("initial" in row for row in rows.values()) or any(
+        _trains_initial(it, cfg) for it in terms
+    ):
+        return
+    for label, row in rows.items():
+        row["initial"] = config.Config({"function": "initial_disparity_loss", "weight": 1.0})
+        say(f"added loss.{label}.initial, because no other term trains the initial disparity")
+
+
+def _counts(term: dict[str, Any]) -> bool:
+    return bool(term.get("weight", 1.0))
+
+
+def _trains_initial(term: dict[str, Any], cfg: config.Config) -> bool:
+    """Whether `term` gives the initial disparity a gradient. Tested on a small dummy map."""
+    truth = torch.ones(1, 16, 16)
+    batch = {"disparity": truth, "disparity_mask": truth > 0, "label": torch.zeros(1)}
+    out = _Outputs(init=torch.ones(1, 1, 4, 4, requires_grad=True), batch=batch)
+    out["preds"] = [truth[:, None]] * cfg.train_iters
+    try:
+        with torch.enable_grad():
+            loss = FUNCTIONS[term["function"]](out, truth, truth > 0, **term.get("params", {}))
+    except KeyError:  # the loss reads a custom head's output, or an extra key of the data
+        return _counts(term) and out.is_init_read
+    return _counts(term) and loss.requires_grad
+
+
+class _Outputs(dict[str, Any]):
+    is_init_read = False
+
+    def __getitem__(self, key: str) -> Any:
+        self.is_init_read |= key == "init"
+        return super().__getitem__(key)
+
+
 def _adopt_weights(cfg: Options, say: Callable[[str], None]) -> None:
     weights, about = read_network(cfg.init)
     stored = arguments_of(weights, about, file_of(cfg.init))
     if lacks_range(about, stored) and not cfg.last_given("model.max_disp"):
-        say(f"WARNING: {cfg.init} stores no search range: set model.max_disp as in its training")
+        raise ValueError(f"{cfg.init} stores no search range: set model.max_disp as in its run")
     if cfg.is_chosen("model.vit_size") and cfg.model.vit_size != stored["vit_size"]:
         sizes = f"is {cfg.model.vit_size or 'null'}, but {stored['vit_size'] or 'null'}"
         if cfg.is_typed("model.vit_size"):
@@ -135,14 +151,16 @@ def _set_data(cfg: Options, data: Given) -> None:
     if is_overridden(cfg, data, key):
         return
     former = beside(str(config.find(cfg, key)), "val")
-    root = _part(path_of(data), "train")
+    root = path_of(data)
+    if part_in(root, "val"):
+        root = part_in(root, "train") or root
     put(cfg, data, key, root)
     if not follows_data(cfg, data, former):
         return
     entry = cfg.val.datasets[0] if cfg.val.datasets else {"name": "own"}
     if entry.get("path", "") is None and key == "data.datasets.0.path":
         return  # `open_held_out` looks beside the first training set
-    held_out = Path(root).name == "train" and inside(beside(root, "") or ".", "val")
+    held_out = val_beside(root)
     put(cfg, data, "val.datasets", [entry | {"path": held_out}] if held_out else [])
 
 
@@ -151,16 +169,9 @@ def _set_val(cfg: Options, val: Given) -> None:
         put(cfg, val, "val.datasets", [])
     else:
         key = only_entry(cfg, val, {"name": "own"})
-        put(cfg, val, f"{key}.path", _part(path_of(val), "val"))
-
-
-def _part(root: str, name: str) -> str:
-    """Returns the subfolder `name` of `root` if `root` has both train/ and val/, else `root`.
-
-    `convert --val` writes that layout.
-    """
-    parts = {part: inside(root, part) for part in ("train", "val")}
-    return str(parts[name]) if all(parts.values()) else root
+        root = path_of(val)
+        held_out = part_in(root, "train") and part_in(root, "val")
+        put(cfg, val, f"{key}.path", held_out or root)
 
 
 def idle_options(
@@ -215,6 +226,5 @@ SCHEMA = Schema(
     free=("data.datasets", "val.datasets", "loss", "optimizer", "lr_scheduler"),
     counts=("train_iters", "val.iters"),
     required=_required,
-    answers=_HINTS,
     ancestor_of=partial(ancestor_of, folder=Path(__file__).parent),
 )

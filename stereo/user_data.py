@@ -11,7 +11,7 @@ and, if the data has them,
     non_occluded              (H, W) bool, the pixels that both cameras see, for `mask: noc`
     sparse                    True if the disparities are isolated points, e.g. from LiDAR
 
-All other keys go into the batch. For the augmentation of per-pixel maps, see extra_keys.py.
+All other keys go into the batch. For the augmentation of per-pixel maps, see augment.py.
 
 Every loss finds them in out["batch"], and `FoundationStereo.forward` receives those that it has an
 argument for, also in validation and eval.py. vis/gt/ shows them after the augmentation. `exclude`
@@ -29,8 +29,8 @@ from common.errors import a_type
 from common.items import Item
 from common.user_data import UserSet
 
+from .augment import twin_of
 from .codec import disparity_of, is_known
-from .extra_keys import twin_of
 
 _RESERVED = ("label",)  # keys that the data set adds to a sample, so an item must not use them
 

@@ -1,6 +1,4 @@
-"""Reads the two images of a pair. infer.py needs only this part of readers.py."""
-
-from collections.abc import Sequence
+"""Reads the two images of a pair, for readers.py and for infer.py, which needs no more."""
 
 import numpy as np
 
@@ -19,7 +17,15 @@ def read_views(pair: Pair) -> tuple[np.ndarray, np.ndarray]:
     if left.shape != right.shape:
         sizes = f"{size_of(right)}, but the left image is {size_of(left)}"
         raise ValueError(f"{pair.right}: {sizes}: rectified images must have the same size")
-    return left, move_left(right, pair.x_offset)
+    return left, with_offset(right, pair.x_offset)
+
+
+def with_offset(right: np.ndarray, x_offset: int) -> np.ndarray:
+    """`move_left` for a right image. Raises ValueError if that would cut off half of it."""
+    if 2 * x_offset > right.shape[1]:
+        fault = f"an x_offset of {x_offset} px is over half the width of {size_of(right)} images"
+        raise ValueError(f"{fault}: it must be only as large as the most negative disparity")
+    return move_left(right, x_offset)
 
 
 def move_left(image: np.ndarray, pixels: int) -> np.ndarray:
@@ -32,8 +38,3 @@ def move_left(image: np.ndarray, pixels: int) -> np.ndarray:
 
 def size_of(image: np.ndarray) -> str:
     return f"{image.shape[1]}x{image.shape[0]}"
-
-
-def spread(pairs: Sequence[Pair], count: int) -> Sequence[Pair]:
-    """Returns up to `count` evenly spaced pairs."""
-    return pairs[:: max(1, -(-len(pairs) // count))]

@@ -11,7 +11,7 @@ $rooms_python -m synth rooms data/base/pairs --for stereo --scenes 300 --val_sce
 collage=data/base/collage
 if [ ! -e $collage ]; then
     rm -rf $collage.part
-    python stereo/tools/collage.py $collage.part --photos "$@" --pairs 1500 --height 176 --width 320
+    python -m synth.collage stereo $collage.part --photos "$@" --pairs 1500 --height 176 --width 320
     mv $collage.part $collage
 fi
 

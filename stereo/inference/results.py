@@ -1,4 +1,7 @@
-"""The files that infer.py writes for a pair."""
+"""The files that infer.py writes for a pair, and the pseudo-labels of its --labels.
+
+A later call adds to the labels' folder, but refuses a different input with an existing name.
+"""
 
 from argparse import Namespace
 from collections.abc import Callable
@@ -8,7 +11,7 @@ import numpy as np
 from scipy.spatial import cKDTree  # pyright: ignore[reportAttributeAccessIssue]
 
 from common.draw import colorize, sheet
-from common.files.depth import masked, write_ply
+from common.files.depth import encode_fsd, masked, write_ply
 from common.files.images import write_image, write_png16
 from common.files.outputs import Item, Outputs, content_of
 from common.tools.inference import digest_of
@@ -19,6 +22,7 @@ from ..layouts import Pair
 
 Scene = tuple[np.ndarray, np.ndarray, list[np.ndarray]]  # points, colours and poses
 
+TOLERANCE = 1.0  # largest difference in pixels between a point's left and right disparity
 _FILES = ("images", "left", "right", "intrinsics")  # options that name inputs, not part of a job
 
 
@@ -71,11 +75,7 @@ def write_pair(
     if args.format == "npz":
         np.savez_compressed(f"{base}.npz", disparity=disparity, visible=visible)
     elif args.format == "png":
-        for fault in _beyond_png(disparity):
-            say(f"WARNING: {name}: {fault}: use --format pfm or npz")
-        codes = encode_kitti(disparity)
-        codes[disparity == 0] = 1  # the nearest code that does not mean unknown
-        write_png16(f"{base}.png", codes, level=1)
+        write_png16(f"{base}.png", _png_codes(disparity, name, say), level=1)
     else:
         Path(f"{base}.pfm").write_bytes(encode_pfm(disparity))
     finite = disparity[np.isfinite(disparity)]
@@ -115,16 +115,17 @@ def write_pair(
     return points, colours, [np.eye(4)]
 
 
-def _beyond_png(disparity: np.ndarray) -> list[str]:
-    """Returns warnings about disparities that a 16-bit PNG cannot store."""
-    faults = []
-    if share := np.mean(disparity >= 256):
-        larger = f"larger values are clipped ({100 * share:.3g} % of the pixels)"
-        faults.append(f"PNG files store disparities up to 256 px, {larger}")
-    if share := np.mean(disparity < 0):
-        unknown = f"{100 * share:.3g} % of the pixels become 0, which means unknown"
-        faults.append(f"PNG files store no negative disparities, so {unknown}")
-    return faults
+def _png_codes(disparity: np.ndarray, name: str, say: Callable[[str], None]) -> np.ndarray:
+    """Returns (H, W) uint16. A few values that it cannot hold become unknown; more are an error."""
+    is_outside = (disparity < -0.5) | (disparity >= 256)
+    fault = f"{100 * is_outside.mean():.3g} % of the disparities are outside a PNG's 0 to 256 px"
+    if is_outside.mean() > 0.01:
+        raise ValueError(f"{fault}: use --format pfm or npz")
+    if is_outside.any():
+        say(f"{name}: {fault}, and are stored as unknown")
+    codes = encode_kitti(disparity).clip(min=1)  # 1 is the nearest code that does not mean unknown
+    codes[is_outside] = 0
+    return codes
 
 
 def _has_neighbours(points: np.ndarray, count: int, radius: float) -> np.ndarray:
@@ -150,3 +151,44 @@ def _labels_item(pair: Pair, job: str) -> Item:
     # Training would pair such leftover files with the new ones
     files += [f"left/rgb/{name}.jpg", f"right/rgb/{name}.jpg", f"right/disparity/{name}.png"]
     return Item(name, files, job=job, source=pair.left, content=content_of(pair.left))
+
+
+# ------------------------------------------------------------------------------ pseudo-labels
+
+
+def consistent(disparity: np.ndarray, of_right: np.ndarray) -> np.ndarray:
+    """The left-right check: pixels (H, W) whose match in the right view leads back to them."""
+    columns = np.rint(np.arange(disparity.shape[1]) - disparity).astype(int)
+    back = np.take_along_axis(of_right, columns.clip(0, disparity.shape[1] - 1), 1)
+    return (columns >= 0) & (disparity >= 0) & (np.abs(disparity - back) <= TOLERANCE)
+
+
+def with_negatives(clipped: np.ndarray, predicted: np.ndarray) -> np.ndarray:
+    """Puts clearly negative predictions back, as of converging cameras, so that they are dropped.
+
+    Clipped to 0 in both views, they would pass the left-right check as sky.
+    """
+    return np.where(predicted < -TOLERANCE, predicted, clipped)
+
+
+def write_labels(
+    folder: Path,
+    name: str,
+    views: tuple[np.ndarray, np.ndarray],
+    disparity: np.ndarray,
+    run: Callable[[np.ndarray, np.ndarray], np.ndarray],
+) -> str:
+    """Writes a pair in the input format of `tools/data.py convert`. Returns a log line.
+
+    Disparities that fail the left-right check, which includes occlusions, are dropped.
+    run: the teacher that predicted `disparity`. It is called again for the right view.
+    """
+    left, right = views
+    of_right = run(right[:, ::-1].copy(), left[:, ::-1].copy())[:, ::-1]
+    sure = consistent(disparity, of_right)
+    write_image(folder / "left" / "rgb" / f"{name}.png", left)
+    write_image(folder / "right" / "rgb" / f"{name}.png", right)
+    # 0 encodes unknown, so a true disparity of 0 (the sky) is raised to 1e-3
+    codes = encode_fsd(np.where(sure, disparity.clip(min=1e-3), 0))
+    write_png16(folder / "left" / "disparity" / f"{name}.png", codes)
+    return f"{folder}: pseudo-labels for {name}, {1 - sure.mean():.0%} dropped as uncertain"

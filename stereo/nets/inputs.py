@@ -7,7 +7,6 @@ Training and validation then pass that batch entry unchanged: (B, H, W, ...) for
 from inspect import signature
 from typing import Any
 
-import numpy as np
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
@@ -25,6 +24,12 @@ def further_inputs(model: nn.Module, batch: dict[str, Any]) -> Inputs:
     """Returns the extra entries of `batch` that `model.forward` has an argument for."""
     names = signature(model.forward).parameters
     return {name: batch[name] for name in names if name in batch and name not in _OWN}
+
+
+def inputs_of_pair(inputs: Inputs, number: int) -> Inputs:
+    """Returns the part of a batch's `inputs` that belongs to one pair, as a batch of one."""
+    one = slice(number, number + 1)
+    return {name: it[one] if isinstance(it, Tensor | list) else it for name, it in inputs.items()}
 
 
 def resize_maps(inputs: Inputs, size: Size, new_size: Size) -> Inputs:
@@ -52,12 +57,3 @@ def pad_maps(inputs: Inputs, size: Size, pads: tuple[int, int, int, int]) -> Inp
 def _maps(inputs: Inputs, size: Size) -> list[str]:
     tensors = {name: value for name, value in inputs.items() if isinstance(value, Tensor)}
     return [name for name, value in tensors.items() if value.shape[1:3] == tuple(size)]
-
-
-def same_view_fault(left: np.ndarray | Tensor, right: np.ndarray | Tensor) -> str:
-    """Returns a warning message if `left` and `right` are the same image, else an empty string."""
-    if isinstance(left, Tensor) and isinstance(right, Tensor):
-        is_same = left.device == right.device and torch.equal(left, right)
-    else:
-        is_same = type(left) is type(right) and np.array_equal(left, right)
-    return "both views are the same image: all disparities are 0" if is_same else ""

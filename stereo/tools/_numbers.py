@@ -13,8 +13,7 @@ from common.files.outputs import InTheWay, Outputs
 from common.tools.convert import TRAIN, VAL, Source, Sources, first_held_out, read_entries
 
 from ..layouts import Pair
-from ..names import read_names
-from ..readers import codec_of
+from ..readers import codec_of, original_names
 
 _SIDES = (TRAIN, VAL)
 _PARTS = {"": TRAIN, "train/": TRAIN, "val/": VAL}
@@ -22,11 +21,14 @@ _REMEDY = "choose another folder, or replace it with --overwrite. To keep both s
 _REMEDY += " into subfolders of one folder and convert that into a new folder"
 
 
-def open_sources(pairs: Sequence[Pair], root: Path | None, outputs: Outputs, val: int) -> Sources:
+def open_sources(
+    pairs: Sequence[Pair], root: Path | None, outputs: Outputs, val: int, held: int = 0
+) -> Sources:
     """Assigns each pair a split (train or val) and a number, and returns the pairs as `Sources`.
 
     Without --overwrite, raises InTheWay if the set was made from another folder, as it mirrors one.
     root: where the pairs were found. None: the folder that holds all their left images.
+    held: how many of the last pairs the source itself holds out.
     """
     places = _places_in(outputs.folder)
     root = root or Path(os.path.commonpath({os.path.dirname(pair.left) for pair in pairs}))
@@ -47,6 +49,8 @@ def open_sources(pairs: Sequence[Pair], root: Path | None, outputs: Outputs, val
         side, number = places[name]
         sources.entries[name].notes[side] = number
     sources.split(val, lambda some: _sides(some, val))
+    for source in sources.all[len(pairs) - held :]:
+        source.entry.side = VAL
     _number_new_pairs(sources)
     return sources
 
@@ -81,7 +85,7 @@ def _places_in(out: Path) -> dict[str, tuple[str, int]]:
     recorded = {(side, it[side]): name for name, it in notes.items() for side in it.keys() & _SIDES}
     places = {}
     for part, side in _PARTS.items():
-        names = {number: it for number, it in read_names(out / part).items() if it not in notes}
+        names = {number: it for number, it in original_names(out / part).items() if it not in notes}
         for file in storage.list_files(out / part / "left" / "rgb"):
             stem = file.removesuffix(".png")
             number = int(stem) if stem.isdecimal() else -1

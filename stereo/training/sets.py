@@ -1,5 +1,8 @@
 """The data of a run: its sets, and what is scored and drawn."""
 
+from collections.abc import Iterator
+from contextlib import suppress
+from copy import deepcopy
 from typing import Any
 
 import numpy as np
@@ -8,6 +11,7 @@ from torch import nn
 
 from common import data, dist
 from common.draw import Sheet, sample_sheet
+from common.files.depth import is_sparse
 from common.log import Logger
 from common.options import Options
 from common.run_data import RunData
@@ -15,20 +19,12 @@ from common.validation import Validation
 from common.workspace import Workspace
 
 from ..baselines import sgbm
-from ..dataset import (
-    StereoDataset,
-    StereoSet,
-    open_data,
-    open_held_out,
-    training_data,
-    with_held_out,
-)
-from ..disparity_range import limit_of, range_warning
+from ..dataset import REPLAY, StereoDataset, StereoSet, limit_of, open_data, open_held_out
+from ..dataset import training_data, with_held_out
 from ..draw import ERROR_LIMIT, points_of, write_sample
 from ..inference.network import Method, predictor
-from ..loss import check_losses
 from ..nets.inputs import further_inputs
-from ..readers import further_keys
+from ..readers import further_keys, read_truth, spread
 from .validation import MEASURES, validate, with_further
 
 _SHEET = Sheet(["left", "ground truth", "disparity", "error"], error_limit=ERROR_LIMIT)
@@ -44,24 +40,55 @@ def open_sets(workspace: Workspace) -> RunData:
         log.text(str(source))
         if cfg.data.check and not workspace.origin:
             log.text(source.check())
+    if not workspace.origin:
+        _check_range("training", dataset.sets, cfg, log)
+        _check_range("validation", held_out, cfg, log)
+        _weigh_replay_apart(dataset.sets, cfg, log)
     sets = with_held_out(training_data(dataset, cfg), held_out)
     sets.count = len(dataset)
     sets.describe(log, workspace.has_new_data)
     sets.prepare_classes(log)
-    _try_losses(sets)
-    if not workspace.origin and (warning := range_warning(dataset.sets, held_out, cfg)):
-        log.text(warning)
     return sets
 
 
-def _try_losses(sets: RunData) -> None:
-    """Tries the losses that read extra keys on a training sample, before the run begins."""
-    cfg = sets.cfg
-    if check_losses(cfg.loss, cfg.train_iters):
-        read = sets.completed(sets.train.read, warn=lambda line: None)  # the loader's will warn
-        batch = data.stack([data.Guarded(read)[_UNUSED]])
-        device = torch.device("cuda" if torch.cuda.is_available() else "cpu")
-        check_losses(cfg.loss, cfg.train_iters, data.to_device(batch, device))
+def _some_labels(sources: list[StereoSet]) -> Iterator[np.ndarray]:
+    """The disparities of about 16 pairs, at least one of each set that is used."""
+    for source in sources:
+        for pair in spread(source.pairs, max(1, 16 // len(sources))) if source.weight else ():
+            with suppress(ValueError, OSError):  # reported when the run reads the pair
+                yield read_truth(pair)
+
+
+def _check_range(part: str, sources: list[StereoSet], cfg: Options, log: Logger) -> None:
+    """Counts the labels that are too large to be used. Refuses to lose many of them to a limit
+    that the user has not chosen, but the initial weights.
+    """
+    limit = limit_of(cfg)
+    known = beyond = largest = 0
+    for truth in _some_labels(sources):
+        known += np.count_nonzero(truth)
+        beyond += np.count_nonzero(truth >= limit)
+        largest = max(largest, truth.max())
+    if beyond <= 0.01 * known:
+        return
+    option = "data.max_disparity" if cfg.data.max_disparity else "model.max_disp"
+    fault = f"{beyond / known:.0%} of the {part} labels are {limit:g} px or more ({option})"
+    if cfg.init and not cfg.data.max_disparity and beyond > 0.2 * known:
+        shrink = f"shrink the images and their disparities to {0.95 * limit / largest:.2g}"
+        other = f"set data.max_disparity: {largest + 1:.0f} uses them, and {limit:g} ignores them"
+        raise ValueError(f"{fault}, beyond the range of {cfg.init}: {shrink}, or {other}")
+    log.text(f"WARNING: {fault}, and are ignored")
+
+
+def _weigh_replay_apart(sources: list[StereoSet], cfg: Options, log: Logger) -> None:
+    """Gives replayed pairs a row of `loss` of their own if the user's labels are sparse. A row's
+    mean is over all its pixels in a batch, among which dense labels would outweigh those.
+    """
+    if not cfg.data.replay or REPLAY in cfg.loss:
+        return
+    if any(is_sparse(truth > 0) for truth in _some_labels(sources)):
+        cfg.loss[REPLAY] = deepcopy(cfg.loss[sources[0].label_type])
+        log.text(f"added loss.{REPLAY}, so that replayed pairs do not outweigh the sparse labels")
 
 
 def build_validation(
@@ -94,8 +121,7 @@ def build_validation(
 
 def _is_part(entry: dict[str, Any]) -> bool:
     """Whether an entry of `val.datasets` selects other pairs of its folder than eval.py does."""
-    usual = "test" if entry.get("format") == "sceneflow" else "all"
-    return bool(entry.get("exclude") or entry.get("index") or entry.get("split", usual) != usual)
+    return bool(entry.get("exclude") or entry.get("index") or entry.get("split", "test") != "test")
 
 
 def _predictor(model: Any, cfg: Options) -> Method:

@@ -20,14 +20,12 @@ from common.scores import Measure, Result, mean_over_sets
 from common.user_data import is_class
 from common.verdict import note_left_out
 
-from ..dataset import StereoSet
-from ..disparity_range import limit_of
+from ..dataset import StereoSet, limit_of
 from ..draw import draw_disparity, draw_error
 from ..inference.network import Method
 from ..layouts import Pair
 from ..metrics import metrics, summary
-from ..names import shown_name
-from ..readers import check_size, read_further, read_seen, read_truth, read_views
+from ..readers import check_size, read_further, read_seen, read_truth, read_views, shown_name
 
 # The rows of a run's final table, which lead that of eval.py
 MEASURES = (Measure("epe", "EPE", "px"), Measure("bp2", "bad-2", "%"))
@@ -129,7 +127,7 @@ def validate(
 
     for source in sets:
         # All of the reference, as small losses matter there
-        count = None if source.name == "reference" else cfg.val.pairs
+        count = None if source.is_reference else cfg.val.pairs
         root = None if is_class(source.path) else source.path
         read = partial(read_scored, mask=source.mask, max_disparity=limit)
         read = partial(storage.read_patiently, root, read)

@@ -24,6 +24,7 @@ from stereo import baselines
 from stereo.codec import read_disparity
 from stereo.inference.checks import check_pair
 from stereo.model import FoundationStereo, pad, padding
+from stereo.nets.matches import Points, find_points
 from stereo.weights import load_model
 
 WIDTH, ROWS = 250, 141  # both sides need padding
@@ -169,13 +170,13 @@ def write_pair(folder, scene):
 def infer(tmp_path, network):
     """Runs infer.py on a scene, with its calibration, and returns its output."""
 
-    def run(*options, scene=STREET, camera=None, weights=("--checkpoint", "small")):
+    def run(*options, scene=STREET, camera=None, weights=("--checkpoint", "small"), code=0):
         network.scene = scene
         true = {"fx": FOCAL, "baseline": BASELINE, "doffs": getattr(scene, "doffs", 0)}
         (tmp_path / "camera.json").write_text(json.dumps(camera or true))
         words = [*weights, "--no-refine", "--intrinsics", tmp_path / "camera.json"]
         words += ["--out", tmp_path / "out", *options]
-        return runs.script("stereo/infer.py", *write_pair(tmp_path, scene), *words)
+        return runs.script("stereo/infer.py", *write_pair(tmp_path, scene), *words, code=code)
 
     return run
 
@@ -337,15 +338,35 @@ def test_converging_cameras_are_told_a_sufficient_offset(doffs):
 
 
 @pytest.mark.expensive
+@pytest.mark.parametrize("options", [(), ("--x_offset", 2), ("--scale", 1)], ids=str)
+def test_negative_disparities_are_found_without_being_asked(options, infer, network, tmp_path):
+    scene = Street(doffs=8)
+    network.moved = find_points(*scene.images).offset_needed()
+    infer(*options, scene=scene)
+    assert scene.disparity().min() == -8
+    np.testing.assert_allclose(read_map(tmp_path / "out"), scene.disparity(), atol=1e-4)
+
+
+@pytest.mark.expensive
 @pytest.mark.parametrize("refine", ["--no-refine", "--refine"])
-def test_negative_disparities_get_no_labels(refine, infer, tmp_path):
+def test_negative_disparities_that_no_match_shows_get_no_labels(
+    refine, infer, tmp_path, monkeypatch
+):
     """Raised to 0 in both views, they would agree as the sky does."""
+    monkeypatch.setattr(Points, "offset_needed", lambda _: 0)
     scene = Street(doffs=4)
     infer(refine, "--labels", tmp_path / "labels", scene=scene)
     true, has_label = scene.disparity(), read_labels(tmp_path / "labels") > 0
     assert (true < -1).mean() > 0.3 and has_label[true < -1].mean() == 0
     assert has_label[street.inner(VIEW.moving, 3)].mean() > 0.95
     assert read_map(tmp_path / "out").min() == 0
+
+
+@pytest.mark.expensive
+def test_a_png_is_refused_for_disparities_that_it_cannot_hold(infer, network, tmp_path):
+    network.moved = 12
+    said = infer("--format", "png", "--x_offset", 12, scene=Street(doffs=8), code=2)
+    assert "--format" in said.splitlines()[-1] and not (tmp_path / "out/a.png").exists()
 
 
 # ------------------------------------------------------------------------------ other scales
@@ -404,7 +425,7 @@ def test_a_noisy_brick_wall_is_scaled_into_the_range(infer, tmp_path):
 
 @pytest.mark.expensive
 @pytest.mark.parametrize(("max_disp", "is_short"), [(16, True), (RANGE, False)])
-def test_an_onnx_file_is_warned_of_if_its_range_is_short(max_disp, is_short, infer, tmp_path):
+def test_an_onnx_file_is_refused_if_its_range_is_short(max_disp, is_short, infer, tmp_path):
     onnx = pytest.importorskip("onnx")
     make, scene = onnx.helper, Street(doffs=-16)
     true = pad(torch.from_numpy(scene.disparity())[None, None], padding(ROWS, WIDTH)).numpy()
@@ -419,7 +440,11 @@ def test_an_onnx_file_is_warned_of_if_its_range_is_short(max_disp, is_short, inf
     make.set_model_props(model, {key: json.dumps(value) for key, value in about.items()})
     onnx.save(model, tmp_path / "exact.onnx")
 
-    said = infer(scene=scene, weights=("--onnx", tmp_path / "exact.onnx"))
+    exported = {"scene": scene, "weights": ("--onnx", tmp_path / "exact.onnx")}
+    assert "--iters" in infer("--iters", 5, **exported, code=2)
+    if is_short:
+        assert "--scale" in infer(**exported, code=2) and not (tmp_path / "out/a.pfm").exists()
+    said = infer(*["--scale", 1] * is_short, **exported)
     np.testing.assert_allclose(read_map(tmp_path / "out"), scene.disparity(), atol=1e-4)
     assert ["range" in line for line in warnings_in(said)] == [True] * is_short, said
 

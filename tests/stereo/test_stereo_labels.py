@@ -17,7 +17,6 @@ from stereo.dataset import open_data
 from stereo.loss import total_loss
 from stereo.options import parse
 from stereo.readers import list_pairs, read_truth
-from stereo.tools import collage
 
 WIDTH, HEIGHT = 768, 384
 BASELINE = 0.3
@@ -233,26 +232,13 @@ def test_a_set_that_mixes_units_keeps_them(factors, tmp_path):
     assert f"div:{factors[0]} (2 pairs)" in warning and f"div:{factors[1]} (1 pair)" in warning
 
 
-def test_convert_says_what_it_does_not_keep_of_kitti(tmp_path):
+def test_convert_keeps_that_kittis_labels_are_sparse(tmp_path):
     left, right, disparity = street.pair(384, 192)
     labels = np.uint16(256 * disparity * (lidar(left.depth) > 0))
     files = {"image_2": left.image, "image_3": right.image}
     for name, pixels in (files | {"disp_occ_0": labels, "disp_noc_0": labels}).items():
         (tmp_path / "in/training" / name).mkdir(parents=True)
         cv2.imwrite(str(tmp_path / "in/training" / name / "000000_10.png"), pixels)
-    said = convert(tmp_path)
-    advice = "data.datasets.0.sparse=true"
-    assert advice in said and "masks are not converted" in said
-    assert own_data(tmp_path, advice)[1].sets[0].sparse
-
-
-def test_collage_labels_lie_at_pixel_centres_and_on_one_surface():
-    finer = collage.FINER
-    slope = lambda size: np.float32(0.2 * (np.indices((size, size)) + 0.5).sum(0))
-    floor = slope(16 * finer)
-    colour, shape = np.zeros((*floor.shape, 3), np.uint8), np.zeros(floor.shape, np.uint8)
-    shape[:, 8 * finer + 1 :] = 255  # the edge cuts through pixels
-    board = collage.Piece(colour, shape, np.full_like(floor, 30 * finer))
-    _, disparity = collage.compose([collage.Piece(colour, shape | 255, floor), board])
-    np.testing.assert_allclose(disparity[:, :8], slope(16)[:, :8], atol=1e-4)
-    assert (np.minimum(abs(disparity - slope(16)), abs(disparity - 30)) < 0.2).all()
+    write_pair(tmp_path / "in/dense", left.image[::-1], right.image[::-1], 256 * disparity[::-1])
+    assert "masks are not converted" in convert(tmp_path)
+    assert [pair.sparse for pair in list_pairs(tmp_path / "out")] == [False, True]

@@ -10,21 +10,10 @@ from torch import nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from stereo import loss, metrics
-from stereo.model import (
-    FoundationStereo,
-    convex_upsample,
-    pad,
-    padding,
-    predict,
-    predict_coarse_to_fine,
-)
-from stereo.nets.cost_volume import (
-    CostLookup,
-    GatherPlanes,
-    concatenation,
-    group_correlation,
-    soft_argmin,
-)
+from stereo.model import FoundationStereo, convex_upsample, pad, padding, predict
+from stereo.model import predict_coarse_to_fine
+from stereo.nets.cost_volume import CostLookup, GatherPlanes, concatenation, group_correlation
+from stereo.nets.cost_volume import soft_argmin
 from stereo.nets.hourglass import DisparityTransformer
 from stereo.nets.shared_norm import SharedBatchNorm, share_batch_norms
 

@@ -11,7 +11,7 @@ from stereo_trees import put
 
 from common import data
 from common.images import read_image, write_image
-from stereo import augment, extra_keys, loss, model
+from stereo import augment, loss, model
 from stereo.dataset import AUGMENTATIONS, StereoDataset, StereoSet
 from stereo.eval import predictor
 from stereo.readers import list_pairs, read_further, read_truth
@@ -242,7 +242,7 @@ def test_what_the_other_camera_does_not_see_is_0():
     left = np.float32([[1, 1, 1, 1, 3, 3, 1, 1]])
     right = np.float32([[1, 3, 3, 1, 1, 1, 1, 1]])
     number = np.arange(1, 9)[None]
-    maps = extra_keys.exchange_views({"a": number, "right_b": number}, left, right)
+    maps = augment.exchange_views({"a": number, "right_b": number}, left, right)
     assert maps["a"].tolist() == [[2, 5, 6, 0, 0, 7, 8, 0]]
     assert maps["right_b"].tolist() == [[0, 1, 0, 0, 2, 3, 6, 7]]
 
@@ -299,7 +299,7 @@ def test_a_key_that_a_loss_lacks_is_named(part, file, tmp_path, monkeypatch):
     monkeypatch.setitem(loss.FUNCTIONS, "mine", function)
     output = train(f"{file}:Labelled", tmp_path, "loss.stereo.edge.function=mine", code=2)
     assert "error: loss.stereo.edge reads 'boxes', but" in output and "box, depth" in output
-    assert (tmp_path / "config.yaml").exists() == (part == "out")  # whether the run has started
+    assert not list(tmp_path.glob("checkpoint/0*.pt"))
 
 
 @repetition  # of test_moge_classes.py: further keys reach the loss, the network and the validation
@@ -352,7 +352,7 @@ def test_check_of_a_class(file, tmp_path):
     kept = list_pairs(f"{file}:Damaged", exclude=str(tmp_path / "Damaged.txt"))
     assert [pair.name for pair in kept] == ["0", "2", "3"]
     assert (read_truth(kept[1]) == np.where(read_truth(kept[1]) > 10, 14, 5)).all()
-    with pytest.raises(ValueError, match=r"Doubled\[.\]: .* not in pixels: divide by 2"):
+    with pytest.raises(ValueError, match=r"Doubled\[.\]: .* not in pixels.*div:2"):
         StereoSet(f"{file}:Doubled").check()
 
 

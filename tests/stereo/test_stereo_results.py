@@ -87,15 +87,16 @@ def test_converted_weights_follow_the_suffix_and_keep_their_settings(tmp_path):
 def test_points_beyond_z_far_are_counted(tmp_path):
     (tmp_path / "K.txt").write_text("720 0 180 0 720 120 0 0 1\n0.54\n")
     words = [*PAIR.split(), "--out", tmp_path, "--intrinsics", tmp_path / "K.txt"]
-    output = script(*words, "--denoise_radius", 1)
+    output = script(*words)
     depth = np.load(tmp_path / "left_depth.npy")
     assert f"points removed: {(depth > 10).sum()} beyond 10 m" in output and "--z_far" in output
-    assert "--denoise_radius has no effect: it needs --denoise_cloud 1" in output
     output = script(*words, "--z_far", "inf")
     assert f"left.ply: {(depth > 0).sum()} points" in output and "--z_far" not in output
 
 
-@pytest.mark.expensive
-def test_options_of_the_cloud_need_a_calibration(tmp_path):
-    output = script(*PAIR.split(), "--out", tmp_path, "--get_pc", 1, "--z_far=20")
-    assert output.count("no effect: depth and the point cloud need --intrinsics") == 2
+@pytest.mark.parametrize(
+    "option", ["--baseline 0.1", "--intrinsics_size 9 9", "--z_far -1", "--max_disp 0", "--hiera 2"]
+)
+def test_options_that_cannot_act_are_refused(option, tmp_path):
+    output = script(*PAIR.split(), "--out", tmp_path / "out", *option.split(), code=2)
+    assert option.split()[0] in output.splitlines()[-1] and not (tmp_path / "out").exists()

@@ -3,13 +3,13 @@
 import json
 import shlex
 import shutil
+from pathlib import Path
 
 import numpy as np
 import pytest
 from runs import ROOT, call, checkpoint, log_of, metrics, script
 
-from stereo import baselines, export
-from stereo import options
+from stereo import baselines, export, options
 from stereo.codec import read_disparity
 from stereo.tools.data import textured_pair, write_pair
 from stereo.weights import load_model
@@ -41,14 +41,15 @@ def train(place, name, *more) -> str:
 def evaluate(place, weights, *more) -> tuple[float, str]:
     words = "--data", place / "val", "--no_check", "--out", place / "scores.json"
     output = script("stereo/eval.py", "--checkpoint", weights, *words, *more)
-    (result,) = json.loads((place / "scores.json").read_text()).values()
+    result = json.loads((place / "scores.json").read_text())[Path(weights).stem]
     return result["per_image"]["epe"], output
 
 
 def test_the_printed_command_reproduces_the_validation(place):
     (line,) = [it for it in log_of(place / "run").splitlines() if it.startswith("Evaluate: ")]
     script(*shlex.split(line)[2:], "--out", place / "printed.json")
-    (result,) = json.loads((place / "printed.json").read_text()).values()
+    printed = json.loads((place / "printed.json").read_text())
+    result = printed[Path(printed["options"]["checkpoint"]).stem]
     best = min(row["val/epe"] for row in metrics(place / "run").values())
     assert result["per_image"]["epe"] == pytest.approx(best, rel=1e-6)
     refined, output = evaluate(place, place / "run", "--refine")
