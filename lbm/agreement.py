@@ -1,11 +1,12 @@
 """Do tracks stay on what they were put on? Where a point moves, patches along its track look more
-alike than patches at one place: that is the gain. No other reading of the same numbers may gain
-clearly more.
+alike than patches at one place: that is the gain. Most moving points must gain.
+
+That figure alone cannot tell slightly wrong tracks from rough ones. So the tracks are also compared
+with a few changed copies of themselves, of which none may gain clearly more.
 """
 
 import math
 from collections.abc import Iterable, Iterator
-from functools import lru_cache
 from itertools import product
 from typing import NamedTuple
 
@@ -17,7 +18,7 @@ from common.verdict import Finding
 
 SIDE = 256  # frames are compared with this shorter side
 LENGTH = 100  # frames of a clip that are looked at
-TRACKS = 2048  # points of a clip that are looked at: `linked` compares each with all others
+TRACKS = 2048  # points of a clip that are looked at
 GAPS = (1, 2, 4)  # frames from one patch to the other
 MOTION = 3  # pixels that a point must move to tell anything
 PATCH = 11  # pixels, the side of a patch
@@ -65,7 +66,7 @@ def check(
             fault = f"the tracks do not follow the image: {what}"
             return Finding("", along, fault, proven=proven)
     fault = outside(clip)
-    if not fault and has_evidence and given.share < verdict.BAD and given.along < 0.12:
+    if not fault and has_evidence and given.share < verdict.BAD:
         fault = "the tracks barely follow the image"
     cut_short = f" in the first {LENGTH} frames" if len(frames) > LENGTH else ""
     return Finding("", along, fault, figures=cut_short)
@@ -78,12 +79,7 @@ def without_unknown(tracks: np.ndarray, known: np.ndarray) -> np.ndarray:
 
 def better_reading(clip: Clip, given: Fit) -> tuple[str, Fit]:
     """The mistake without which a clip gains clearly more, and that fit; "" if there is none."""
-    # Few patches find the best of the other readings, all of them tell how good these are
-    rough = {what: fit(other, 100).gain for what, other in readings(clip)}
-    if not given.parts.any():  # labels further apart than GAPS: any faster rate would gain more
-        rough = {what: gain for what, gain in rough.items() if "frame rate" not in what}
-    best = sorted(rough, key=rough.get)[-8:]
-    found = {what: fit(other) for what, other in readings(clip) if what in best}
+    found = {what: fit(other) for what, other in readings(clip)}
     most, slack = max((other.gain, max(0.03, other.error())) for other in found.values())
     # The usual mistake, if others fit as well
     what = next(what for what in found if found[what].gain > most - slack)
@@ -122,34 +118,25 @@ def readings(clip: Clip) -> Iterator[tuple[str, Clip]]:
 
     yield "visible and hidden are swapped", clip._replace(visible=~clip.visible & ~np.isnan(x))
     yield "the frames run backwards", retimed(clip, times[::-1])
-    in_text = np.array(sorted(times, key=str))
-    yield "the frames are sorted alphabetically: 1, 10, 2", retimed(clip, in_text)
-    # Among a few key points the nearest one fits as well as the right one
-    if x.shape[1] >= 10 and _may_be_renumbered(clip, relinked := linked(clip)):
-        yield "the points are renumbered in each frame", relinked
     yield "x and y are swapped", at(y, x)
     yield "y is measured from the bottom", at(x, height - y)
-    yield "the frames are mirrored", at(width - x, y)
-    yield "the frames are upside down", at(width - x, height - y)
-    yield "the frames are rotated counterclockwise", at(y, height - x)
-    yield "the frames are rotated clockwise", at(width - y, x)
     yield "they are percentages of the width and height", at(x * width / 100, y * height / 100)
-    for side in (256, 224, 384, 512, 1000):
-        yield f"they belong to frames of {side} x {side}", at(x * width / side, y * height / side)
-    scales = (0.5, 2, 1.5, 0.25, 4, 3, 0.33, 0.67, 0.75, 1.25, 0.4, 0.8, 0.6, 2.5, 0.3, 0.2, 5, 1.1)
-    for scale in scales:
+    yield "they belong to frames of 256 x 256", at(x * width / 256, y * height / 256)
+    for scale in (0.5, 2, 1.5, 0.67, 0.8, 1.25):
         yield f"they belong to frames of {scale:g} times the size", at(x / scale, y / scale)
-    for right, down in product(range(-16, 17, 4), repeat=2):
-        what = f"they are offset by {right} % of the width and {down} % of the height"
-        moved = at(x - width * right / 100, y - height * down / 100)
-        yield f"{what}, as if the frames had been cropped", moved
-    for count in (1, 2, 3, 4, 5, 6, 8, 10, 12):
+    for right, down in product((-0.08, 0, 0.08), repeat=2):
+        moved = at(x + width * right, y + height * down)
+        yield f"they fit better with an offset of ({right:.0%}, {down:.0%}), as after a crop", moved
+    for count in (1, 2, 5):
         length = "a frame" if count == 1 else f"{count} frames"
         yield f"they are {length} late", retimed(clip, times + count)
         yield f"they are {length} early", retimed(clip, times - count)
-    for rate in (2, 0.5, 4, 3, 2.5, 2.4, 1.5, 1.25, 1.2, 0.83, 0.8, 0.67, 0.42, 0.4, 0.33, 0.25):
-        what = f"they belong to a video with {rate:g} times the frame rate"
-        yield what, retimed(clip, times * rate)
+    if fit(clip).parts.any():  # with labels further apart than GAPS, these would always gain
+        in_text = np.array(sorted(times, key=str))
+        yield "the frames are sorted alphabetically: 1, 10, 2", retimed(clip, in_text)
+        for rate in (2, 0.5):
+            what = f"they belong to a video with {rate:g} times the frame rate"
+            yield what, retimed(clip, times * rate)
 
 
 def retimed(clip: Clip, times: np.ndarray) -> Clip:
@@ -163,32 +150,14 @@ def retimed(clip: Clip, times: np.ndarray) -> Clip:
     return clip._replace(frames=clip.frames[there], tracks=tracks, visible=visible)
 
 
-def linked(clip: Clip) -> Clip:
-    """The first frames; their points have the number of the nearest one in the frame before."""
-    frames, tracks, visible = clip.frames[:12], clip.tracks[:12].copy(), clip.visible[:12].copy()
-    for t in range(1, len(tracks)):
-        there = np.where(visible[t][:, None], tracks[t], np.inf)
-        nearest = np.square(tracks[t - 1][:, None] - there).sum(-1).argmin(1)
-        tracks[t], visible[t] = tracks[t][nearest], visible[t][nearest] & visible[t - 1]
-    return clip._replace(frames=frames, tracks=tracks, visible=visible)
-
-
-def _may_be_renumbered(clip: Clip, relinked: Clip) -> bool:
-    """False if `relinked` gains more only because the first frames have most of the motion."""
-    count = len(relinked.frames)
-    start = Clip(relinked.frames, clip.tracks[:count], clip.visible[:count], clip.size)
-    other = fit(relinked, 100)
-    return other.gain > fit(start, 100).gain + 0.03 or other.along > fit(clip, 100).along + 0.2
-
-
-def fit(clip: Clip, most: int = 500) -> Fit:
-    """How well tracks follow the picture: `most` pairs of patches, at most, for each of GAPS."""
+def fit(clip: Clip) -> Fit:
+    """How well tracks follow the picture, by up to 500 pairs of patches for each of GAPS."""
     frames, _, visible, size = clip
     tracks = clip.tracks * (frames.shape[2:0:-1] / size)
     pairs = []
     for gap in GAPS:
         times, points = np.nonzero(visible[:-gap] & visible[gap:])
-        some = choose(len(times), most)
+        some = np.random.default_rng(0).permutation(len(times))[:500]
         pairs.append([points[some], times[some], times[some] + gap])
     points, times, later = np.concatenate(pairs, 1)
     count = tracks.shape[1]
@@ -210,12 +179,6 @@ def fit(clip: Clip, most: int = 500) -> Fit:
     follows = np.bincount(points[counts], lead[counts], count) > FOLLOWS * pairs_of
     share = pairs_of[follows].sum() / max(1, counts.sum())
     return Fit(float(gain.mean()), float(along.mean()), parts, int(counts.sum()), float(share))
-
-
-@lru_cache
-def choose(count: int, most: int) -> np.ndarray:
-    """At most so many of the numbers below `count`, at random, but always the same."""
-    return np.random.default_rng(0).permutation(count)[:most].copy()
 
 
 def cut(frames: np.ndarray, times: np.ndarray, places: np.ndarray) -> np.ndarray:

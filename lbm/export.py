@@ -24,7 +24,7 @@ from common import config, dist, settings
 from common.tools.onnx import OnnxFile, check_out, export
 from common.weights import NAMES, tell_weights
 
-from .inference.network import check_memory_size
+from .inference.network import check_memory
 from .model import LBM, MEMORY, at_frame, at_queries, closeness, encode
 from .nets.backbone import sample_tokens, shrunk
 from .nets.cells import rescale
@@ -136,8 +136,7 @@ def example(model: LBM, points: int, height: int, width: int) -> dict[str, Tenso
         "queries": torch.rand(points, 2) * torch.tensor([width, height]),
         "new": torch.ones(points, dtype=torch.bool),
     }
-    dim = model.transformer.layers[0].collision_time_emb.shape[-1]
-    state = empty_state(points, model.memory_size, dim)
+    state = empty_state(points, model.memory_size, model.embed_dim)
     out = Graph(model)(*inputs.values(), *state.values())
     inputs["new"] = torch.arange(points) % 2 == 0
     return inputs | {name: out[f"next_{name}"] for name in STATE}
@@ -180,7 +179,7 @@ def main() -> None:
     if model.inference_settings.get("refine"):
         print("OpenCV refinement is not exported: pass --refine to infer.py --onnx")
     memory_size = args.memory_size or model.default_memory_size
-    check_memory_size(model, memory_size)
+    check_memory(model.embed_dim, memory_size, model.device)
     model = model.with_memory_size(memory_size)
     if args.vis_threshold is not None:
         model.transformer.visibility_threshold = args.vis_threshold

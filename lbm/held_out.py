@@ -22,18 +22,8 @@ from common.run_data import Opened, RunData
 from common.user_data import is_class
 
 from .dataset import KubricDataset, clips_of, opened_clips, reference_source
-from .readers import (
-    FILES,
-    find_files,
-    frame_ids,
-    list_videos,
-    make_sample,
-    resize_video,
-    sample_first,
-    sample_strided,
-    tapvid_share,
-    within_image,
-)
+from .readers import FILES, find_files, frame_ids, list_videos, make_sample, resize_video
+from .readers import sample_first, sample_strided, tapvid_share, within_image
 from .user_data import Clip
 
 _Samples = Iterator[tuple[str, dict[str, Any]]]

@@ -6,19 +6,8 @@ from pathlib import Path
 
 from common import config
 from common import options as parsing
-from common.command_line import (
-    SWITCH,
-    Idle,
-    beside,
-    check_choice,
-    check_numbers,
-    check_steps,
-    idle_encoder_rate,
-    inside,
-    number_of,
-    put,
-    put_default,
-)
+from common.command_line import SWITCH, Idle, beside, check_choice, check_numbers, check_steps
+from common.command_line import idle_encoder_rate, inside, number_of, put, put_default
 from common.options import NULLABLE, Given, Options, Schema
 from common.weights import ancestor_of
 
@@ -27,18 +16,6 @@ from .weights import DEFAULTS, read_network
 
 _CLIPS = ("kubric", "movi_f")  # clip folders written by `tools/data.py convert` and `synth`
 _VIDEOS = "tapvid_davis.pkl"  # the validation videos, stored next to the clip folder
-_HINTS = {
-    "length": "--steps sets the length of the schedule, or --epochs in passes over the data",
-    "schedule": "lbm has a fixed schedule, 1 % warm-up, then cosine; see lr_factor in train.py",
-    "ema": "lbm keeps no moving average of the weights",
-    "optimizer": "lbm always uses AdamW, with --lr, --encoder_lr and --weight_decay",
-    "exclude": "data.exclude sets a file that lists sequences to skip",
-    "scored": "val.videos limits the number of validation videos",
-    "size": "model.input_size sets the height and width of the crops",
-    "augmentation": "data.augment turns augmentation on or off",
-    "pretrained": "resnet18 sets the encoder's pretrained weights",
-    "preserve": "train_visibility=false disables visibility training on your data",
-}
 
 
 def parse(words: list[str], doc: str | None = None) -> Options:
@@ -51,8 +28,6 @@ def complete(cfg: Options) -> None:
         return
     _, about = read_network(cfg.init)
     cfg.adopt("model", about.get("config", {}) | {"msda": "auto"})
-    if cfg.train_visibility is None:
-        cfg.train_visibility = "balanced"
 
 
 def _translate(cfg: Options) -> None:
@@ -151,6 +126,5 @@ SCHEMA = Schema(
     nullable=(*NULLABLE, "backbone_lr", "data.resize"),
     counts=("model.memory_size", "model.top_k_regions"),
     required=lambda cfg: ["model.input_size"],
-    answers=_HINTS,
     ancestor_of=partial(ancestor_of, folder=Path(__file__).parent),
 )

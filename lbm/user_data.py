@@ -6,7 +6,8 @@ Each item of the class is a dict of arrays or tensors. T (frames) and N (points)
     tracks         (T, N, 2) x and y in pixels, with pixel centres at whole numbers; NaN: unknown
     visible        (T, N) bool, or COCO's flags: 2 visible, 1 hidden, 0 unknown
     valid_mask     optional, (T, N) bool: False where both position and visibility are ignored
-    known          optional, (T, N) bool: False where the visibility is unknown
+    known          optional, (T, N) bool: False where the visibility is unknown, as in frames
+                   without labels
     pixel_center   optional, 0.5 if pixel centres are at half-integers, as in Kubric's files
 
 Extra arrays of shape (N, ...) or (T, N, ...) are indexed by the selected points and frames. Other
@@ -18,7 +19,6 @@ an extra input such as depth, also in 0..255. Such a network runs in train.py, e
 `model.inference` and `Tracker`; infer.py and `model.infer` take RGB only.
 """
 
-from collections import Counter
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -29,7 +29,7 @@ from common.data import Loose
 from common.items import Form, Item
 from common.user_data import UserSet
 
-from .readers import with_places
+from .readers import refuse_key_frames, with_places
 
 _Axes = tuple[str, ...]
 _PER_FRAME: _Axes = ("T",)
@@ -79,14 +79,17 @@ class ClassClips:
         self.channels = channels
         self._axes: dict[str, _Axes] = {}  # leading axes of each extra key
 
-        # Infer the axes by majority vote: in a clip of 3 points, a (3, 3) matrix looks per-point
-        seen: dict[str, Counter[_Axes]] = {}
-        for further in self.items.probe(lambda i: self.open(str(i)).further):
-            for key, (axes, _) in further.items():
-                seen.setdefault(key, Counter())[axes] += 1
-        self._axes = {key: counts.most_common(1)[0][0] for key, counts in seen.items()}
-        if any(len(counts) > 1 for counts in seen.values()):
-            self.items.probe(lambda index: self.open(str(index)).where)
+        # The clip with the most points decides: with 3 points, a (3, 3) matrix looks per-point
+        probed = sorted(self.items.probe(self._axes_in), key=lambda it: it[0])
+        for _, axes in probed:
+            self._axes |= axes
+        if any(axes != self._axes for _, axes in probed):
+            self.items.probe(self._axes_in)
+
+    def _axes_in(self, index: int) -> tuple[int, dict[str, _Axes]]:
+        """Returns the number of points of a clip, and the leading axes of its extra keys."""
+        clip = self.open(str(index))
+        return len(clip.coords), {key: axes for key, (axes, _) in clip.further.items()}
 
     def where(self, name: str) -> str:
         return self.items.where(int(name))
@@ -97,6 +100,8 @@ class ClassClips:
         video = item.image("video", ("T",), self.channels)
         tracks = item.array("tracks", ("T", "N", 2), np.float32)
         visible, known = with_places(tracks, *_flags_of(item))
+        if "known" not in item and "valid_mask" not in item.understood:
+            refuse_key_frames(item.where, tracks, visible, known)
         places = tracks[visible]
         if places.size and np.abs(places).max() <= 1 and (places % 1).any():
             raise item.mistake("tracks", "has fractions of the width and height", "pixels")

@@ -1,4 +1,4 @@
-# Trains the included tracker `base` again, on a CPU, into workspace/lbm_base.safetensors. After a stop, the same command goes on.
+# Trains a tracker like the included `base`, on a CPU, into workspace/lbm_base.safetensors. After a stop, the same command goes on.
 # bash lbm/configs/base.sh PHOTOS...    folders with images of any kind
 set -e
 : "${1:?name a folder of images}"
@@ -6,7 +6,7 @@ set -e
 clips=data/base/clips
 if [ ! -e $clips ]; then
     rm -rf $clips.part
-    python lbm/tools/collage.py $clips.part --photos "$@" --clips 600
+    python -m synth.collage lbm $clips.part --photos "$@" --clips 600
     mv $clips.part $clips
 fi
 
@@ -16,7 +16,9 @@ $train
 $train --init workspace/lbm_base --workspace workspace/lbm_base_2 \
     --model.input_size "[384,480]" --data.aug_scale 0.5 --epochs 2 --lr 3e-4
 
-# Moved to a pretrained ResNet-18, which first stays as it is; then its last two stages are trained as well
+# Moved to a pretrained ResNet-18, which first stays as it is; then its last two stages are trained as well.
+# The layers that fuse its stages start from random weights. For the included file they were first fitted to the narrow
+# backbone's features, so its scores may differ
 train="$train --config lbm/configs/base_resnet.yaml"
 $train
 $train --init workspace/lbm_resnet --workspace workspace/lbm_resnet_2 \

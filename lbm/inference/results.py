@@ -1,13 +1,13 @@
 """The files that infer.py writes."""
 
+import csv
 from argparse import Namespace
 from collections.abc import Iterable, Iterator
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import closing, contextmanager, nullcontext, suppress
 from pathlib import Path
 
 import cv2
 import numpy as np
-from torch import Tensor
 
 from common.draw import sheet
 from common.errors import in_one_line, plural
@@ -19,17 +19,13 @@ from common.scope import ahead, in_threads
 from common.tools.inference import progress
 
 from ..draw import Drawing, colours
-from .csv_tracks import write_csv
-from .pseudo_labels import write_labels
 from .video import Video
 
 _SHOWN = 6  # frames in tracks.png
-_UNSURE = 0.5  # points with at least this uncertainty are drawn as hidden
+_UNSURE = 0.5  # uncertainty from which a point is drawn as hidden, and is no pseudo-label
 _COMMAND = "lbm/infer.py"
 _TRACKS = Item("tracks")
 _UNFINISHED = Item("unfinished", ["tracks_unfinished.npz"])  # avoids replacing tracks.npz
-
-_Tracked = tuple[np.ndarray, np.ndarray, np.ndarray]  # a frame, points (N, 2), visibility (N,)
 
 
 @contextmanager
@@ -63,8 +59,6 @@ class Results:
         files += ["tracks.mp4"] * (not args.no_video) + ["tracks.csv"] * args.csv
         self.item = _TRACKS._replace(files=files)
         self.outputs.check([self.item, _UNFINISHED])
-        self._staging = ExitStack()  # stays open from `draw_tracked` to `write`
-        self.is_drawn = False  # set by `draw_tracked`
         if args.labels:
             self.labels = Outputs(args.labels, _COMMAND, inputs, args.overwrite, "--labels")
             self.clip = _labels_item(video)
@@ -73,41 +67,17 @@ class Results:
         rows = np.maximum(video.length - queries[:, 0], 0).sum(dtype=float)
         table = 22 * rows * args.csv  # a CSV row has at least 22 bytes; other files are compressed
         self.outputs.check_space([self.item], table, "omit --csv")
-        if args.no_video:  # cache the preview frames, so that the video is not read again
-            video.kept = dict.fromkeys(_shown(video.length))
-
-    def draw_tracked(self, tracked: Iterable[tuple[np.ndarray, dict[str, Tensor]]]) -> None:
-        """Writes tracks.mp4 and tracks.png during tracking, from the output of `track_frames`."""
-
-        def fetch(step: tuple[int, tuple[np.ndarray, dict[str, Tensor]]]) -> _Tracked:
-            t, (frame, out) = step  # only this thread waits for the GPU
-            found = {name: value[0].cpu().float().numpy() for name, value in out.items()}
-            started = (self.queries[:, 0] <= t) & np.isfinite(found["points"]).all(-1)
-            points = np.where(started[:, None], found["points"], np.nan)
-            is_sure = (found["visible"] > 0) & (found["uncertainty"] < _UNSURE)
-            return frame, points, started & is_sure
-
-        with ExitStack() as stack:
-            self._stage = stack.enter_context(self.outputs.staging(self.item))
-            frames = in_threads(fetch, enumerate(tracked))
-            _draw_all(self._stage, self.video, frames, self.video.length, self.queries)
-            self._staging = stack.pop_all()
-        self.is_drawn = True
 
     def write(self, found: dict[str, np.ndarray]) -> None:
         """Writes all requested files. `found` is the result of `track`."""
         tracks, visible, uncertainty = found.values()
-        total = max(np.isfinite(uncertainty).sum(), 1)
-        share, sure = visible.sum() / total, (visible & (uncertainty < _UNSURE)).sum() / total
+        share = visible.sum() / max(np.isfinite(uncertainty).sum(), 1)
         points = plural(len(self.queries), "point")
         print(f"{points} tracked through {plural(len(tracks), 'frame')}; {share:.0%} visible")
-        print(f"the preview draws {sure:.0%} as dots, and hidden or uncertain points as rings")
         try:
-            with self._staging as stack:
-                if not self.is_drawn:
-                    self._stage = stack.enter_context(self.outputs.staging(self.item))
-                self._refuse_new_damage()
-                lines = self._write_files(self._stage, found)
+            self._refuse_new_damage()
+            with self.outputs.staging(self.item) as stage:
+                lines = self._write_files(stage, found)
         except BaseException:
             self._rescue(found)
             raise
@@ -162,14 +132,10 @@ class Results:
         lines = [self._write_arrays(out / "tracks.npz", found)]
         if args.csv:
             times = np.array(video.times[: len(tracks)]) if video.reader else None
-            write_csv(out / "tracks.csv", tracks, visible, times)
+            _write_csv(out / "tracks.csv", tracks, visible, times)
             columns = "frame, point, x, y, visible" + (", time" if video.reader else "")
             lines.append(f"{out / 'tracks.csv'}: {columns}")
-        is_sure = visible & (uncertainty < _UNSURE)
-        if args.no_video:
-            _draw_kept(out, video, tracks, is_sure, self.queries)
-        elif not self.is_drawn:
-            draw(out, video, tracks, is_sure, self.queries)
+        _draw(out, video, tracks, visible & (uncertainty < _UNSURE), self.queries, args.no_video)
         image = out / "tracks.png"
         lines.append(str(image) if args.no_video else f"{out / 'tracks.mp4'}, {image}")
         if args.labels:
@@ -193,67 +159,86 @@ class Results:
         return f"{path}: tracks (T, N, 2) px, {content}"
 
 
-def draw(
-    out: Path, video: Video, tracks: np.ndarray, visible: np.ndarray, queries: np.ndarray
+def _write_csv(
+    path: Path, tracks: np.ndarray, visible: np.ndarray, times: np.ndarray | None
 ) -> None:
-    """Draws the tracks on the frames. Writes all frames to tracks.mp4, and six to tracks.png."""
-    frames = zip(ahead(video), tracks, visible, strict=False)
-    _draw_all(out, video, progress(frames, "draw", len(tracks), "frame"), len(tracks), queries)
+    """Writes one row per frame and point, both indexed from 0.
 
-
-def _draw_all(
-    out: Path, video: Video, frames: Iterable[_Tracked], length: int, queries: np.ndarray
-) -> None:
-    """Writes tracks.mp4 and tracks.png from `frames`, which yields (image, points, visibility).
-
-    length: the approximate number of frames. One thread draws, and another encodes.
+    tracks: (T, N, 2) in pixels. Untracked points are NaN and get no row.
+    visible: (T, N) bool, written as 1 or 0.
+    times: (T,) in seconds, written as an extra last column.
     """
-    drawing = Drawing(video.display_size, colours(queries[:, 2]))
-    wanted = _shown(length)
-
-    def encode(frame: tuple[int, np.ndarray]) -> tuple[int, np.ndarray]:
-        t, image = frame
-        writer.write(image, video.times[t] if video.reader else None)
-        return frame
-
-    with (
-        Mp4Writer(out / "tracks.mp4", video.display_size, video.fps) as writer,
-        closing(in_threads(lambda frame: _draw_frame(drawing, video, *frame), frames)) as drawn,
-        closing(in_threads(encode, enumerate(drawn))) as encoded,
-    ):
-        shown = {_title(video, t): image for t, image in encoded if t in wanted}
-    write_image(out / "tracks.png", sheet(shown, columns=3))
+    with open(path, "w", newline="", encoding="utf-8") as file:
+        table = csv.writer(file)
+        table.writerow(["frame", "point", "x", "y", "visible"] + ["time"] * (times is not None))
+        for frame, positions in enumerate(progress(tracks, path.name, len(tracks), "frame")):
+            time = [] if times is None else [f"{times[frame]:.6f}"]
+            points = np.flatnonzero(np.isfinite(positions).all(-1))
+            columns = points.tolist(), positions[points].tolist(), visible[frame, points].tolist()
+            for point, (x, y), is_visible in zip(*columns, strict=True):
+                table.writerow([frame, point, f"{x:.4f}", f"{y:.4f}", int(is_visible), *time])
 
 
-def _draw_kept(
-    out: Path, video: Video, tracks: np.ndarray, visible: np.ndarray, queries: np.ndarray
+def write_labels(folder: Path, frames: Iterable[np.ndarray], result: dict[str, np.ndarray]) -> str:
+    """Writes frames and tracks in the input format of `tools/data.py convert`. Returns a log line.
+
+    `result` is the output of `track`. A point that is predicted visible but uncertain is
+    labelled unknown in that frame.
+    """
+    names = []
+    for number, frame in enumerate(frames):
+        names.append(f"{number:06d}.jpg")
+        write_image(folder / "frames" / names[-1], frame)
+    started = np.isfinite(result["uncertainty"])
+    unsure = result["visible"] & (result["uncertainty"] > _UNSURE)
+    np.savez_compressed(
+        folder / "tracks.npz",
+        frames=np.array(names),
+        tracks=result["tracks"] - np.float32(0.5),  # the network's first pixel centre is at 0.5
+        visible=result["visible"] & ~unsure,
+        known=started & ~unsure,
+        pixel_center=0.0,
+    )
+    return f"{folder}: pseudo-labels, {unsure.sum() / started.sum():.0%} dropped as uncertain"
+
+
+def _draw(
+    out: Path,
+    video: Video,
+    tracks: np.ndarray,
+    visible: np.ndarray,
+    queries: np.ndarray,
+    no_video: bool,
 ) -> None:
-    """Writes tracks.png from the frames cached in `video.kept`, without trails."""
-    shown = {}
-    for t, frame in video.kept.items():
-        if frame is not None:
-            drawing = Drawing(video.display_size, colours(queries[:, 2]))
-            shown[_title(video, t)] = _draw_frame(drawing, video, frame, tracks[t], visible[t])
-    write_image(out / "tracks.png", sheet(shown, columns=3))
+    """Draws the tracks on all frames for tracks.mp4, and puts six of them into tracks.png.
 
-
-def _draw_frame(
-    drawing: Drawing, video: Video, frame: np.ndarray, tracks: np.ndarray, visible: np.ndarray
-) -> np.ndarray:
-    """Returns `frame` at the video's display size, with the tracked points drawn on it."""
+    no_video: draw only those six, without trails.
+    """
     size = video.display_size
-    if size != video.size:
-        frame = cv2.resize(frame, size[::-1], interpolation=cv2.INTER_CUBIC)
     stretch = np.divide(size, video.size, dtype=np.float32)[::-1]
-    return drawing.next(frame, tracks * stretch, visible)
+    drawing = Drawing(size, colours(queries[:, 2]))
+    wanted = np.linspace(0, len(tracks) - 1, min(_SHOWN, len(tracks))).astype(int)
 
+    def draw(numbered: tuple[int, np.ndarray]) -> tuple[int, np.ndarray]:
+        t, frame = numbered
+        if size != video.size:
+            frame = cv2.resize(frame, size[::-1], interpolation=cv2.INTER_CUBIC)
+        if no_video:
+            drawing.before = None
+        return t, drawing.next(frame, tracks[t] * stretch, visible[t])
 
-def _shown(length: int) -> list[int]:
-    return np.linspace(0, length - 1, min(_SHOWN, length)).astype(int).tolist()
-
-
-def _title(video: Video, number: int) -> str:
-    return video.names[number] if video.names else f"frame {number}"
+    images = progress(ahead(video), "draw", len(tracks), "frame")
+    numbered = zip(images, range(len(tracks)), strict=False)
+    frames = ((t, frame) for frame, t in numbered if not no_video or t in wanted)
+    shown = {}
+    mp4 = nullcontext() if no_video else Mp4Writer(out / "tracks.mp4", size, video.fps)
+    with mp4 as writer, closing(in_threads(draw, frames)) as drawn:
+        for t, image in drawn:  # this thread encodes, while another draws
+            if writer:
+                writer.write(image, video.times[t] if video.reader else None)
+            if t in wanted:
+                shown[video.names[t] if video.names else f"frame {t}"] = image
+    write_image(out / "tracks.png", sheet(shown, columns=3))
 
 
 def _labels_item(video: Video) -> Item:

@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from functools import cached_property
 from itertools import islice
 from pathlib import Path
+from zlib import crc32
 
 import numpy as np
 
@@ -12,7 +13,7 @@ from common.files.frames import list_photographs
 from common.files.images import IMAGES, read_visible
 from common.files.video import VideoReader
 
-from .reversed_video import read_backwards
+_PART_BYTES = 2**28  # of the decoded frames that are held at once while reading backwards
 
 
 class Video:
@@ -30,7 +31,6 @@ class Video:
         self.reader: VideoReader | None = None  # set if `path` is a video file
         self.times: list[float] = []  # timestamps in seconds of the video frames read so far
         self.damaged: dict[str, str] = {}  # {name of an unreadable image: error message}
-        self.kept: dict[int, np.ndarray | None] = {}  # frames to cache, by index; None until read
         if path.is_dir():
             self.names = [file.name for file in list_photographs(path) if file != but][:limit]
             if not self.names:
@@ -45,12 +45,6 @@ class Video:
         self.display_size = self.reader.display_size if self.reader else self.size
 
     def __iter__(self) -> Iterator[np.ndarray]:
-        for number, frame in enumerate(self._read()):
-            if number in self.kept:
-                self.kept[number] = frame
-            yield frame
-
-    def _read(self) -> Iterator[np.ndarray]:
         if self.reader:
             for number, time, image in islice(self.reader.frames(), self.limit):
                 if number == len(self.times):
@@ -90,21 +84,33 @@ class Video:
             return number < self.reader.length
         return next(self.reader.frames([number]), None) is not None
 
-
-class Backwards:
-    """Iterates in reverse over the first `length` frames of a `Video` that was already read."""
-
-    def __init__(self, video: Video, length: int) -> None:
-        self.video = video
-        self.length = length
-
-    def __iter__(self) -> Iterator[np.ndarray]:
-        video = self.video
-        if video.reader:
-            yield from read_backwards(video.reader, self.length)
+    def backwards(self, count: int) -> Iterator[np.ndarray]:
+        """Yields the first `count` frames, the last one first. They must have been read before."""
+        if self.reader:
+            yield from _read_backwards(self.reader, count)
             return
-        names = video.names or []
-        for number in reversed(range(self.length)):
-            while names[number] in video.damaged:
+        names = self.names or []
+        for number in reversed(range(count)):
+            while names[number] in self.damaged:
                 number -= 1
-            yield read_visible(video.path / names[number])[0]
+            yield read_visible(self.path / names[number])[0]
+
+
+def _read_backwards(video: VideoReader, count: int) -> Iterator[np.ndarray]:
+    """Videos only decode forwards, so they are read in parts. Seeking can be inexact, e.g. with
+    wrong timestamps. A part whose checksums do not match is decoded again from the video's start.
+    """
+    times, checksums = [], []
+    for frame in islice(video.frames(), count):
+        times.append(frame.time)
+        checksums.append(crc32(frame.image.data))
+    length = max(1, _PART_BYTES // (3 * video.size[0] * video.size[1]))
+    for stop in range(count, 0, -length):
+        start = max(0, stop - length)
+        part = list(islice(video.seek(times[start]), stop - start))
+        if [crc32(image.data) for image in part] != checksums[start:stop]:
+            part.clear()
+            frames = islice(video.frames(range(start, stop)), stop - start)
+            part.extend(frame.image for frame in frames)
+        while part:
+            yield part.pop()

@@ -18,15 +18,8 @@ from common.files.outputs import Item, Outputs, locked
 from common.files.packed import packed_at
 from common.overlap import id_of, load_ids, save_ids
 
-from ..prepared import (
-    ARRAYS,
-    MADE_FROM,
-    first_images,
-    is_current,
-    original_frames,
-    original_tracks,
-    state_of,
-)
+from ..prepared import ARRAYS, MADE_FROM, first_images, is_current, original_frames, original_tracks
+from ..prepared import state_of
 from ..readers import find_tracks, list_sequences, load_frames, load_tracks
 
 

@@ -1,1 +1,1 @@
-"""Helpers for train.py: compilation, CUDA graphs, visibility training, and resuming old runs."""
+"""Helpers for train.py: its data sets, validation, compilation and CUDA graphs."""

@@ -15,10 +15,10 @@ from common.scores import Measure, Result, metric_table
 
 from .. import agreement, baselines, held_out
 from ..draw import held_out_row
-from ..inference.settings import MEMORY_SIZE
 from ..metrics import REPORTED, THRESHOLDS, summary, video_metrics
 from ..model import LBM
 from ..readers import find_files, make_sample, open_videos
+from ..weights import MEMORY_SIZE
 
 Tracker = Callable[[np.ndarray, np.ndarray], tuple[np.ndarray, np.ndarray]]
 # The rows of a run's final table, which lead that of eval.py

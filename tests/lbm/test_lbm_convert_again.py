@@ -163,3 +163,28 @@ def test_a_kill_at_any_move_leaves_the_videos_of_other_folders(tmp_path, monkeyp
     monkeypatch.setattr(system, "replace", replace)
     tool.convert(tmp_path / "tuesday", out, 6)
     assert set(map(tuple, seen)) == {("a",), ("a", "b")}
+
+
+@pytest.mark.parametrize(
+    ("frames", "stride", "val", "starts"),
+    [
+        (4, None, 0, [0, 2]),
+        (2, None, 0, [0, 2, 4]),
+        (3, 2, 0, [0, 2, 3]),
+        (3, None, 1, [0, 1]),  # the last two frames are held out
+        (2, 3, 0, [0, 3]),  # this stride asks for gaps
+    ],
+)
+def test_the_clips_reach_the_last_training_frame(frames, stride, val, starts, tmp_path):
+    write_videos(tmp_path / "in", "a")
+    clips, _ = tool.convert(tmp_path / "in", tmp_path / "out", frames, stride, val)
+    assert clips == [f"a_{start:04d}" for start in starts]
+
+
+@pytest.mark.parametrize("name", ["test", "Val"])
+def test_a_held_out_part_beside_train_is_not_trained_on(name, tmp_path):
+    write_videos(tmp_path / "in", "a", name)
+    assert len(tool.convert(tmp_path / "in", tmp_path / "plain", 6)[0]) == 2
+    write_videos(tmp_path / "in", "train")
+    with pytest.raises(ValueError, match=f"{name}/"):
+        tool.convert(tmp_path / "in", tmp_path / "out", 6)

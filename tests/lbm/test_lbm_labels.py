@@ -16,8 +16,7 @@ from lbm import dataset, export, train
 from lbm.loss import total_loss, with_balanced_visibility
 from lbm.model import LBM, Tracker
 from lbm.nets.cells import STRIDE
-from lbm.readers import elements, load_tracks, make_sample
-from lbm.tools import collage
+from lbm.readers import load_pickle, load_tracks, make_sample
 
 FRAMES = 8
 SIZE = np.array([640, 360])  # as (x, y), like all positions here
@@ -154,7 +153,7 @@ def test_an_exact_tracker_has_nothing_to_learn(converted, monkeypatch):
 
 @pytest.mark.expensive
 def test_validation_finds_no_fault_in_an_exact_tracker(converted):
-    ((_, video),) = elements([converted / "tapvid_davis.pkl"], sort=True)
+    (video,) = load_pickle(converted / "tapvid_davis.pkl").values()
     sample = make_sample(video)
     queries, known = sample["queries"], sample["known"]
     tracks, uncovered = follow(queries[:, 0].astype(int), queries[:, [2, 1]] * SIZE / 256)
@@ -198,18 +197,6 @@ def test_training_sees_the_whole_frame_as_inference_does(shape, tmp_path):
     write_clip(tmp_path, with_ramps(np.zeros((*shape, 3), np.uint8)))
     step, start = origin_of(own_data(tmp_path, "--data.augment=false")[1].read(0)["video"][0])
     np.testing.assert_allclose([start, start + step * CROP], [(0, 0), (1, 1)], atol=0.005)
-
-
-def test_collage_points_stay_on_a_strongly_bent_surface():
-    rng = np.random.default_rng(0)
-    piece = collage.Piece(rng, [street.view(256, 192).image], (96, 128), 4, 0.1)
-    piece.extent = np.full(2, np.inf)
-    piece.bends[2:] = 14
-    tracks, hidden = collage.follow(rng, [piece], 4, (96, 128))
-    anchors = np.stack([piece.coordinates(t, tracks[:, t]) for t in range(4)], 1)
-    both = ~hidden[:, 0] & ~hidden[:, 3]
-    assert len(tracks) == collage.POINTS and both.sum() > 10
-    assert np.abs(anchors[both, 3] - anchors[both, 0]).max() < 0.3
 
 
 # ------------------------------------------------------------------------------ large frames

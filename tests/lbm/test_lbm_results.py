@@ -2,7 +2,12 @@
 
 import csv
 import errno
+import json
 import os
+import pickle
+import shutil
+from argparse import Namespace
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -13,11 +18,9 @@ from common.files.tables import read_table
 from common.files.video import VideoReader
 from common.images import read_image, read_video, write_image
 from lbm import baselines, infer
-from lbm.inference import reversed_video
-from lbm.inference.pseudo_labels import write_labels
-from lbm.inference.video import Backwards
-from lbm.tools.data import _open_own
-from lbm.weights import load_model
+from lbm.inference.results import write_labels
+from lbm.tools.data import open_source
+from lbm.weights import SMALL, load_model
 
 FRAMES = [read_image(path)[:96, :128] for path in sorted((ROOT / "demo/clip").iterdir())[:4]]
 QUERIES = np.float32([[0, 20.5, 30], [3, 64, 48.25], [2, 100, 70]])
@@ -64,14 +67,14 @@ def test_backward_on_a_gpu(words, tmp_path):
 
 @pytest.mark.expensive
 def test_csv_has_no_rows_before_a_query_and_overwrites_no_input(words, tmp_path):
-    assert "--grid has no effect" in script(*words, "--csv", "--grid", 3)
+    script(*words, "--csv", "--grid", 3)
     rows = list(csv.reader((tmp_path / "tracks.csv").open()))
     assert rows[0] == ["frame", "point", "x", "y", "visible"] and len(rows) == 1 + 4 + 1 + 2
     assert rows[1] == ["0", "0", "20.5000", "30.0000", "1"]
     output = script(*words, "--csv", "--points", tmp_path / "tracks.csv", code=2)
     assert "tracks.csv would be overwritten" in output
-    output = script(*words[:4], "--out", tmp_path, "--grid", 1, "--max_frames", 1, "--backward")
-    assert "--backward has no effect" in output and not (tmp_path / "tracks.csv").exists()
+    script(*words[:4], "--out", tmp_path, "--grid", 1, "--max_frames", 1, "--backward")
+    assert not (tmp_path / "tracks.csv").exists()
     assert list(csv.reader((tmp_path / ".set_aside/1/tracks.csv").open())) == rows
 
 
@@ -86,8 +89,8 @@ def test_a_video_is_read_backwards_in_parts_even_if_seeking_misses(miss, tmp_pat
         return seek(video, time + miss / 25)
 
     monkeypatch.setattr(VideoReader, "seek", missing)
-    monkeypatch.setattr(reversed_video, "free_memory", lambda: 4 * 8 * FRAMES[0].nbytes)
-    found = list(Backwards(infer.Video(path), 27))
+    monkeypatch.setattr("lbm.inference.video._PART_BYTES", 8 * FRAMES[0].nbytes)
+    found = list(infer.Video(path).backwards(27))
     assert np.array_equal(found, list(read_video(path))[26::-1]) and starts == [19, 11, 3, 0]
 
 
@@ -95,7 +98,7 @@ def test_a_damaged_frame_is_replaced_alike_in_both_directions(words, tmp_path):
     (tmp_path / "frames/2.png").write_bytes(b"cut")
     video = infer.Video(tmp_path / "frames")
     forward = list(video)
-    assert np.array_equal(list(Backwards(video, 4)), forward[::-1])
+    assert np.array_equal(list(video.backwards(4)), forward[::-1])
 
 
 @pytest.mark.parametrize(
@@ -132,7 +135,7 @@ def test_labels_of_any_version_and_own_tracks_keep_their_meaning(tmp_path, capsy
     assert np.load(path)["tracks"][0, 0].tolist() == [2.5, 3.5]
 
     def first() -> list[float]:
-        return _open_own(tmp_path)[1][0, 0].tolist()
+        return open_source(tmp_path)[1][0, 0].tolist()
 
     assert first() == [3, 4] and not capsys.readouterr().out
     names = np.array(["000000.jpg", "000001.jpg"])
@@ -140,7 +143,7 @@ def test_labels_of_any_version_and_own_tracks_keep_their_meaning(tmp_path, capsy
     np.savez_compressed(path, **earlier)  # as 6f41629 wrote labels
     assert first() == [3, 4] and "earlier infer.py" in capsys.readouterr().out
     np.savez_compressed(path, **result, queries=QUERIES[:2], fps=25, frames=names)  # and results
-    assert first() == [3, 4] and np.array_equal(_open_own(tmp_path)[3], visible)
+    assert first() == [3, 4] and np.array_equal(open_source(tmp_path)[3], visible)
     np.savez_compressed(path, **earlier, pixel_center=0)
     assert first() == [3.5, 4.5]
     np.savez(path, **earlier)
@@ -176,3 +179,42 @@ def test_a_failing_disk_is_no_damaged_frame(words, tmp_path, monkeypatch):
     monkeypatch.setattr("lbm.inference.video.read_visible", read)
     with pytest.raises(OSError, match=r"2\.png"):
         list(infer.Video(tmp_path / "frames"))
+
+
+@pytest.mark.expensive
+@pytest.mark.parametrize("shape", [(16, 6000), (6000, 16)], ids=str)
+def test_the_grid_lies_within_a_narrow_strip(shape, tmp_path):
+    for number in range(2):
+        write_image(tmp_path / f"clip/{number}.png", np.resize(FRAMES[number], (*shape, 3)))
+    words = "--checkpoint", "small", "--grid", 2, "--refine", "--out", tmp_path / "out"
+    script("lbm/infer.py", tmp_path / "clip", *words)
+    places = np.load(tmp_path / "out/tracks.npz")["queries"][:, 1:]
+    assert ((places > 0) & (places < shape[::-1])).all()
+
+
+def test_a_grid_beyond_the_memory_is_refused(words, tmp_path):
+    assert "--grid" in script(*words[:4], "--out", tmp_path, "--grid", 10**6, code=2)
+
+
+def test_an_onnx_file_takes_only_its_own_settings(monkeypatch):
+    about = {"memory_size": 4, "embed_dim": 32, "vis_threshold": 0.5}
+    monkeypatch.setattr("lbm.export.OnnxFile", lambda *_, **__: Mock(about=about))
+    given = {"onnx": "a.onnx", "device": None, "vis_threshold": None}
+    assert infer._open_onnx(Namespace(**given, memory_size=4), 1).file.about == about
+    with pytest.raises(ValueError, match="--memory_size"):
+        infer._open_onnx(Namespace(**given, memory_size=5), 1)
+
+
+@pytest.mark.expensive
+@pytest.mark.parametrize(("name", "key"), [("mine", "mine"), ("weights", "weights_scores")])
+def test_the_scores_stand_beside_what_was_scored(name, key, tmp_path):
+    weights = shutil.copy(SMALL, tmp_path / f"{name}.safetensors")
+    video = {"video": np.stack(FRAMES), "points": np.full((1, 4, 2), 0.5)}
+    video["occluded"] = np.zeros((1, 4), bool)
+    (tmp_path / "a.pkl").write_bytes(pickle.dumps({"a": video}))
+    words = "--checkpoint", weights, "--data", tmp_path / "a.pkl", "--no_check"
+    script("lbm/eval.py", *words, "--out", tmp_path / "scores.json")
+    found = json.loads((tmp_path / "scores.json").read_text())
+    assert found.keys() == {key, "weights", "step", "averaged", "data", "options"}
+    assert found["weights"] == str(weights) and found[key]["videos"] == 1
+    assert found["options"]["memory_size"] == 20 and found["options"]["refine"] is False

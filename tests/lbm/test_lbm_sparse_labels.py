@@ -1,7 +1,7 @@
 """Labels on few frames, unknown labels, dense tracks, and queries that are not in pixels."""
 
 import re
-import warnings
+from contextlib import nullcontext
 from pathlib import PureWindowsPath
 
 import cv2
@@ -16,6 +16,7 @@ from lbm import eval as evaluation
 from lbm.dataset import KubricDataset
 from lbm.model import LBM
 from lbm.tools import data as tool
+from lbm.tools.check import check as check_sequences
 
 TIMES = np.arange(16)
 WALL = cv2.resize(np.random.default_rng(0).integers(0, 256, (16, 48, 3), np.uint8), (192, 64))
@@ -84,14 +85,24 @@ def test_one_shared_place_means_swapped_flags_only_beside_hidden_points(others, 
 
 
 @pytest.mark.parametrize("kind", ["key frames", "stated", "with positions", "long occlusion"])
-def test_only_key_frames_without_known_get_a_warning(kind, tmp_path, capsys):
+def test_only_key_frames_without_known_are_refused(kind, tmp_path):
     visible = SHOWN & (TIMES < 4)[:, None] if kind == "long occlusion" else every(5)
     tracks = TRACKS if kind == "with positions" else np.where(visible[..., None], TRACKS, np.nan)
     stated = {"known": SHOWN} if kind == "stated" else {}
-    *_, found, known = tool._open_own(write_own(tmp_path, tracks=tracks, visible=visible, **stated))
+    source = write_own(tmp_path / "a", tracks=tracks, visible=visible, **stated)
+    labels = f"dict(numpy.load({str(source / 'tracks.npz')!r}))"
+    clip = f"{labels} | dict(frames=None, video=numpy.zeros({VIDEO.shape}, 'u1'))"
+    (tmp_path / "own.py").write_text(f"import numpy\nA = [{clip}]")
+    if kind == "key frames":
+        with pytest.raises(ValueError, match=r"tracks\.npz.*`known`"):
+            tool.convert(source, tmp_path / "out")
+        assert not (tmp_path / "out").exists()
+        with pytest.raises(ValueError, match=r"own\.py:A.*`known`"):
+            KubricDataset(f"{tmp_path}/own.py:A")
+        return
+    *_, found, known = tool.open_source(source)
     assert np.array_equal(found, visible) and known.all()
-    said = capsys.readouterr().out
-    assert "hidden in 12 of 16 frames" in said if kind == "key frames" else not said
+    assert np.array_equal(KubricDataset(f"{tmp_path}/own.py:A").beginning("0", 16)[2], visible)
 
 
 @pytest.mark.expensive
@@ -103,16 +114,16 @@ def test_convert_warns_of_clips_with_one_labelled_frame(frames, tmp_path, capsys
 
 
 @pytest.mark.parametrize(
-    "frames, stride, augment, warns",
+    "frames, stride, augment, is_refused",
     [(6, 1, True, True), (7, 1, True, False), (4, 2, True, False), (4, 2, False, True)],
 )
-def test_labels_out_of_reach_get_a_warning(frames, stride, augment, warns, tmp_path, capsys):
+def test_labels_out_of_reach_are_refused(frames, stride, augment, is_refused, tmp_path):
     tool.write_sequence(tmp_path / "set/a", VIDEO, TRACKS, every(6), every(6))
     clips = KubricDataset(tmp_path / "set", 0, (32, 32), frames, 4, augment, max_stride=stride)
     clips.follow = lambda name: agreement.Finding("")  # slow, and not the subject here
-    assert ("nothing to learn" in clips.check()) == warns
-    assert tool.check(clips, tmp_path / "check.png") == []
-    assert ("nothing to learn" in capsys.readouterr().out) == warns
+    with pytest.raises(ValueError, match=r"data\.frames") if is_refused else nullcontext():
+        clips.check()
+    assert len(check_sequences(clips, tmp_path / "check.png")) == is_refused
 
 
 def test_the_check_keeps_2048_of_dense_tracks_and_prefers_visible_ones():
@@ -126,26 +137,21 @@ def test_the_check_keeps_2048_of_dense_tracks_and_prefers_visible_ones():
 
 
 @pytest.mark.expensive
-def test_motion_then_rest_is_right_unless_the_points_are_renumbered_later():
+def test_motion_then_rest_is_right():
     visible = np.ones((31, len(GRID)), bool)
     assert agreement.check(*sliding(np.arange(31).clip(max=12)), visible).fault == ""
-    video, tracks = sliding(abs(np.arange(31) - 15))
-    tracks[12:] = list(map(np.random.default_rng(0).permutation, tracks[12:]))
-    assert "renumbered" in agreement.check(video, tracks, visible).fault
 
 
 @pytest.mark.expensive
-def test_inference_warns_its_caller_of_queries_that_are_not_pixels():
+def test_inference_refuses_queries_that_are_not_pixels():
     model = LBM(input_size=(32, 32), embed_dim=32, num_layers=2, memory_size=2)
     video = torch.zeros(1, 1, 3, 40, 80, dtype=torch.uint8)
     for x, y in (0.5, 0.25), (20, 70):  # normalised; (t, y, x)
-        with pytest.warns(UserWarning, match=f"x {x} and y {y}: .* 80x40 frames") as caught:
+        with pytest.raises(ValueError, match=r"normalised|80x40"):
             model.inference(video, torch.tensor([[[0.0, x, y]]]))
-        assert [warning.filename for warning in caught] == [__file__]
-    with warnings.catch_warnings():
-        warnings.simplefilter("error", UserWarning)
-        for x, y in (81, 41), (-1, -1), (0, 0):  # a rough label; padding
-            model.inference(video, torch.tensor([[[0.0, x, y]]]))
+    for x, y in (81, 41), (-1, -1), (0, 0):  # a rough label; padding
+        found = model.inference(video, torch.tensor([[[0.0, x, y]]]))
+        assert found["points"].flatten().tolist() == [x, y]
 
 
 def test_tracks_too_deep_in_the_folder_get_the_layout(tmp_path):
@@ -168,7 +174,7 @@ def test_the_readmes_lines_convert_deeplabcuts_table(separator, tmp_path, monkey
     monkeypatch.chdir(write_own(tmp_path))
     (tmp_path / "CollectedData.csv").write_text("\n".join(rows).replace("|", separator))
     exec(lines, {"pandas": pandas, "numpy": np, "PureWindowsPath": PureWindowsPath})
-    video, tracks, visible, _ = tool._open_own(tmp_path)
+    video, tracks, visible, _ = tool.open_source(tmp_path)
     assert np.array_equal(video, VIDEO[[3, 7]])
     assert visible.tolist() == [[True, True], [True, False]]
     assert (tracks[visible] - 0.5).tolist() == [[10, 20], [30, 40], [11, 21]]

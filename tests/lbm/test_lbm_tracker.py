@@ -65,17 +65,46 @@ def test_black_and_dark_frames_of_a_stream_in_0_to_255_stay_dark(model):
 
 
 @pytest.mark.parametrize(
-    ("frames", "warning"),
-    [
-        ([it / 255 for it in ARRAYS], "seems to be in 0..1"),
-        ([it / 64 - 2 for it in BYTES], "far outside 0..1"),
-        ([it * 256.0 for it in BYTES], "far outside"),
-        ([BYTES[0] / 255, BYTES[1].float()], "earlier, darker frames were interpreted as 0..1"),
-    ],
+    "frames",
+    [[it / 255 for it in ARRAYS], [it / 64 - 3 for it in BYTES], [it * 256.0 for it in BYTES]],
+    ids=["arrays in 0..1", "normalised", "16 bits"],
 )
-def test_a_suspicious_range_gets_a_warning(model, frames, warning):
-    with pytest.warns(UserWarning, match=warning):
+def test_frames_in_another_range_are_refused(model, frames):
+    with pytest.raises(ValueError, match="255"):
         follow(model, frames[:2])
+
+
+@pytest.mark.parametrize("mean, spread", [(0, 255), (115, 58), (0, 1 / 257)])
+def test_a_clip_in_another_range_is_refused(model, mean, spread):
+    video, queries = torch.stack(BYTES[:2])[None], torch.tensor([[[0.0, 30, 20]]])
+    with pytest.raises(ValueError, match=r"0\.\.255"):
+        model.inference((video.float() - mean) / spread, queries)
+    assert model.inference(video / 30, queries)["points"].isfinite().all()
+
+
+def test_points_must_be_pixels_but_may_be_rough(model):
+    for point in [0.3, 0.6], [20, 70]:  # normalised; y and x
+        with pytest.raises(ValueError, match=r"normalised|outside"):
+            Tracker(model, [point], ARRAYS[0])
+    tracker = Tracker(model, [[81, 49], [-1, -1], [0, 0], [9, 9], [200, 9]], ARRAYS[0])
+    assert len(tracker.step(ARRAYS[1])["points"]) == 5
+
+
+def test_indices_are_not_taken_for_a_mask(model):
+    tracker = Tracker(model, POINTS, ARRAYS[0])
+    for indices in [1], [0, 1, 2], [2, 2, 0]:
+        with pytest.raises(ValueError, match="mask"):
+            tracker.update(indices, None)
+    tracker.update([0, 1, 1], None)
+    assert len(tracker.step(ARRAYS[1])["points"]) == 1
+
+
+def test_a_query_before_the_video_is_refused_and_one_after_it_has_no_track(model):
+    with pytest.raises(ValueError, match="frame -1 "):
+        model.infer(ARRAYS[:2], [[-1, 9, 9]])
+    with pytest.warns(UserWarning, match="frame 2 "):
+        tracks = model.infer(ARRAYS[:2], [[2, 9, 9], [1, 9, 9]])["tracks"]
+    assert np.isfinite(tracks).all(-1).tolist() == [[False, False], [False, True]]
 
 
 @pytest.mark.expensive
