@@ -228,6 +228,9 @@ def check_unit(folder: Path, depths: list[Path], camera: Camera, depth_scale: fl
             fault = f"read as {unit(default)}, the median depth is {middle:.3g} m"
             remedy = "pass the units per metre as --depth_scale: 1 for metres, 1000 for millimetres"
             raise ValueError(f"{folder}: {fault}: {remedy}")
+        if default != 1 and middle < 0.3:  # close-ups look the same, so this cannot be refused
+            fault = f"read as millimetres, the median depth is only {middle:.2g} m"
+            tell_once(f"WARNING: {folder}: {fault}: for centimetres, pass --depth_scale 100")
 
 
 def _kinect_units(codes: np.ndarray) -> float | None:
