@@ -18,18 +18,21 @@ Figures = dict[str, np.ndarray]
 
 def measure(pictures: dict[str, np.ndarray], views: tuple[str, ...]) -> Figures:
     """Figures for `judge` of an object, from "color", "normal" or both, (V, H, W, 4) uint8."""
-    step = max(1, next(iter(pictures.values())).shape[1] // SIDE)
-    small = {domain: stack[:, ::step, ::step] for domain, stack in pictures.items()}
-    alpha = small.get("color", small.get("normal"))[..., 3]
+    alpha = pictures.get("color", pictures.get("normal"))[..., 3]
     masks = alpha > 127
-    if "normal" in small:  # glass has normals, unlike a soft shadow
-        masks |= (alpha > 15) & (small["normal"][..., 3] > 127)
+    if "normal" in pictures:  # glass has normals, unlike a soft shadow
+        masks |= (alpha > 15) & (pictures["normal"][..., 3] > 127)
+    step = max(1, masks.shape[1] // SIDE)
+    margin = np.ones((2 * step + 1, 2 * step + 1))  # by which thin parts may miss each other
+    grown = [cv2.dilate(np.uint8(mask), margin) > 0 for mask in masks]
+    small = {domain: stack[:, ::step, ::step] for domain, stack in pictures.items()}
+    masks = masks[:, ::step, ::step]
     inner = _eroded(masks)
     to_front = normal_rotations("front", views)
     pairs = np.argwhere(np.triu(to_front[..., 2] @ to_front[..., 2].T < -0.9))
     figures = {
         "rim": np.mean([masks[:, 0], masks[:, -1], masks[..., 0], masks[..., -1]]),
-        "opposite": np.mean([_overlap(masks[i], masks[j, :, ::-1]) for i, j in pairs] or 1),
+        "opposite": np.mean([_overlap(grown[i], grown[j][:, ::-1]) for i, j in pairs] or 1),
         # Of wires and blades only the rim is left, where the pixels are mixed: they are no evidence
         "points": inner.sum() * (inner.sum() > 0.2 * masks.sum()),
     }
@@ -124,18 +127,20 @@ def judge(figures: Figures, views: tuple[str, ...], count: int) -> Finding:
 def _judge_normals(figures: Figures, margin: float) -> tuple[str, bool]:
     """A fault or "", and whether no right data can have such figures."""
     if figures["not_unit"] > 0.25:
-        fault = "the normals are not unit length: save (n + 1) / 2, without a colour profile (sRGB)"
+        fault = "the normals are not unit length: save (n + 1) / 2, not sRGB or absolute values"
         return fault, figures["not_unit"] > 0.5
     if figures["outlines"] < 0.75:
         fault = "colour and normal silhouettes differ, as if they showed other views"
         return fault, figures["outlines"] < 0.5
-    axes = "expected x right, y up and z to the viewer, in each view's own camera frame, as RGB"
+    axes = "expected x right, y up and z to the viewer, in each view's own camera frame"
     if figures["away"] > 0.2:
-        return f"the normals face away from the camera: {axes}", figures["away"] > 0.3
+        fault = "the normals face away from the camera, or red and blue are swapped"
+        return f"{fault}: {axes}", figures["away"] > 0.3
     x, y, _ = figures["axes"]
     if min(x, y) < -margin:
         sign = "x points to the left" if x < y else "y points down"
-        return f"in the normal maps, {sign}, or the images are flipped: {axes}", True
+        flipped = "mirrored" if x < y else "upside down"
+        return f"in the normal maps, {sign}, or the images are {flipped}: {axes}", True
     return "", False
 
 
@@ -150,7 +155,7 @@ def _judge_order(figures: Figures, margin: float, count: int) -> tuple[str, bool
             is_clear = backwards[pair] > max(0.5, given[pair] + 0.25)
             return f"views are swapped, or circle the object the other way: {expected}", is_clear
         if figures["opposite"] < 0.9:  # orthographic views are exact mirror images
-            return f"opposite views do not match: {expected}", is_unrelated
+            return f"opposite views do not match: {expected}", figures["opposite"] < 0.7
         is_unrelated = given.mean() < 0.45
     if is_unrelated and count > 3:
         return f"the views do not show one object from all sides: {expected}", False

@@ -130,7 +130,7 @@ def test_a_resume_and_eval_keep_the_held_out_objects_of_a_run(
         return content | {"names": [row["object"] for row in content["guidance 1"]["objects"]]}
 
     assert scores(run, root)["names"] == ["00003"]
-    found = scores(f"{run}:2", root, "--num_validation_samples", 1)
+    found = scores(run / "checkpoint/00000002.pt", root, "--num_validation_samples", 1)
     assert (found["names"], found["step"], found["averaged"]) == (["00003"], 2, True)
     assert found["data"] == str(root) and found["options"]["resolution"] == 32
     assert len(scores(run, root, "--num_validation_samples", 5)["names"]) == 5
