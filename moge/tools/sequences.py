@@ -22,7 +22,7 @@ from PIL import Image
 
 from common.errors import noting, plural, skipping
 from common.files.cameras import Camera, check_centre, normalised
-from common.files.depth import TINIEST, default_scale, some_stored, unit
+from common.files.depth import TINIEST, default_scale, far_plane, some_stored, unit
 from common.files.disk import fingerprint
 from common.files.frames import in_order
 from common.files.storage import list_samples, read_bytes
@@ -169,6 +169,8 @@ class PublicSequence:
         depth = reader.depth(stored)
         if not depth.any():
             raise ValueError(f"{self.source.given}/{name}: no depth")
+        if in_metres(reader, self.row) and not np.isfinite(reader.sky_depth):
+            depth[far_plane(depth)] = 0
         depth = np.where(depth > 0, depth, np.nan).astype(np.float32)
         if np.isfinite(reader.sky_depth):  # also 65504, which elsewhere means unknown
             depth[stored >= reader.sky_depth] = np.inf
