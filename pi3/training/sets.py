@@ -39,7 +39,10 @@ def open_sets(workspace: Workspace) -> RunData:
         _refuse_unlisted(dataset)
         lines = agreement.check(dataset.readers)
         if cfg.data.replay and cfg.data.replay_from not in ("generated", None):
-            lines += agreement.check([replay_reader(cfg.data.replay_from)], way_out="")
+            replayed = agreement.check([replay_reader(cfg.data.replay_from)], way_out="")
+            if any("data.folder." in line for line in replayed):
+                replayed += ["data.replay_from does not use the options of data.folder: convert it"]
+            lines += replayed
         for line in lines:
             log.text(line)
     else:

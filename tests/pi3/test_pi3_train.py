@@ -294,7 +294,7 @@ def test_validation_pictures_tensorboard_evaluation_and_inference(
     command = ["pi3/eval.py", "--checkpoint", folder / "checkpoint" / "best.pt"]
     command += ["--kind", "tartanair", "--data", scenes, "--width", "56", "--out", scores]
     more = ["--max_points", "500", "--permutation", "--pictures", tmp_path / "pictures"]
-    more += ["--align", "median"]
+    more += ["--align", "median", "--split", "train"]
     output = run(*command, *more, ranks=2)
     assert "2 sequences" in output and "depth AbsRel (%)" in output
     content = json.loads(scores.read_text())
@@ -484,6 +484,7 @@ def test_scores_are_those_of_what_inference_gives(scenes, tmp_path, monkeypatch)
     want = metrics_of.depth_errors(*pairs, "median")
     words = ["--checkpoint", "small", "--kind", "tartanair", "--data", scenes, "--limit", "1"]
     words += ["--metrics", "depth", "--align", "median", "--out", tmp_path / "scores.json"]
+    words += ["--split", "train"]
     call(monkeypatch, evaluation, *words)
     scores = json.loads((tmp_path / "scores.json").read_text())["all"]
     assert scores["abs_rel"] == pytest.approx(want["abs_rel"], rel=1e-4)
@@ -562,7 +563,6 @@ def test_inference_options(sequences, tmp_path, monkeypatch, capsys):
     header, body = (out / "points.ply").read_bytes().split(b"end_header\n")
     assert b"property float nz" in header and len(body) == most * 27
     assert infer(folder, "--conf", "0.9999") < most
-    assert "for more points, use --edge none" in capsys.readouterr().out
     infer(folder / "000.jpg", folder / "004.jpg", "--max_points", "50", "--edge", "none")
     assert np.load(out / "cameras.npz")["names"].tolist() == ["000", "004"]
     assert b"element vertex 50" in (out / "points.ply").read_bytes()

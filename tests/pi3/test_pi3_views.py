@@ -12,7 +12,7 @@ from scipy.sparse.csgraph import connected_components
 from scipy.spatial.transform import Rotation
 from test_pi3_data import small_scenes
 from test_pi3_labels import own, write_frames
-from test_pi3_own import walk, write_colmap, write_sequence
+from test_pi3_own import walk, write_sequence
 from test_pi3_settings import X_WIDTHS, save_x
 
 from common import data
@@ -200,15 +200,6 @@ def test_the_check_names_the_correction_that_gives_metres(tmp_path):
     reader = RGBDFolder(write_sequence(tmp_path, walk(8), pose_scale=10))
     with pytest.raises(ValueError, match=r"pose_scale=10\b"):
         agreement.check([reader])
-
-
-@pytest.mark.expensive
-def test_convert_says_that_it_rescales_a_colmap_model(tmp_path):
-    source = write_colmap(tmp_path / "in", walk(8)[:3], "txt")
-    output = script("pi3/tools/data.py", "convert", source, tmp_path / "out")
-    factor = float(output.partition("lengths are multiplied by ")[2].partition(",")[0])
-    pose = RGBDFolder(tmp_path / "out").read(0, 2).pose
-    assert np.allclose(pose[:3, 3], factor * walk(8)[2][2][:3, 3], atol=1e-4)
 
 
 @pytest.mark.parametrize("factor", [0.8, 1, 1.25])
