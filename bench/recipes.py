@@ -108,7 +108,7 @@ def lbm(cfg: Options, move: Move) -> Parts:
         "visible": torch.ones(batch, frames, points, dtype=torch.bool),
         "valid": torch.ones(batch, points, dtype=torch.bool),
     }
-    return {"dataset": None}, tensors, {}
+    return {}, tensors, {}
 
 
 def stereo(cfg: Options, move: Move) -> Parts:

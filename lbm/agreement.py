@@ -1,7 +1,8 @@
 """Do tracks stay on what they were put on? Where a point moves, patches along its track look more
-alike than patches at one place: that is the gain. Most moving points must gain.
+alike than patches at one place: that is the gain. Tracks that hardly gain, and whose patches
+differ, are wrong.
 
-That figure alone cannot tell slightly wrong tracks from rough ones. So the tracks are also compared
+These figures alone cannot tell slightly wrong tracks from rough ones. So the tracks are also compared
 with a few changed copies of themselves, of which none may gain clearly more.
 """
 
@@ -18,12 +19,13 @@ from common.verdict import Finding
 
 SIDE = 256  # frames are compared with this shorter side
 LENGTH = 100  # frames of a clip that are looked at
-TRACKS = 2048  # points of a clip that are looked at
+TRACKS = 2048  # points of a clip that are looked at: `linked` compares each with all others
 GAPS = (1, 2, 4)  # frames from one patch to the other
 MOTION = 3  # pixels that a point must move to tell anything
 PATCH = 11  # pixels, the side of a patch
 NOISE = 9 * PATCH**2  # the sum of squares of a patch that varies by 3 grey levels
 FOLLOWS = 0.1  # the gain from which a track follows the picture
+POOR = 0.65  # of `share` + `along`, see `Fit`. Four key points on a mouse reach 0.87
 
 
 class Clip(NamedTuple):
@@ -66,7 +68,7 @@ def check(
             fault = f"the tracks do not follow the image: {what}"
             return Finding("", along, fault, proven=proven)
     fault = outside(clip)
-    if not fault and has_evidence and given.share < verdict.BAD:
+    if not fault and has_evidence and given.share + given.along < POOR:
         fault = "the tracks barely follow the image"
     cut_short = f" in the first {LENGTH} frames" if len(frames) > LENGTH else ""
     return Finding("", along, fault, figures=cut_short)
@@ -118,13 +120,17 @@ def readings(clip: Clip) -> Iterator[tuple[str, Clip]]:
 
     yield "visible and hidden are swapped", clip._replace(visible=~clip.visible & ~np.isnan(x))
     yield "the frames run backwards", retimed(clip, times[::-1])
+    # Among a few key points the nearest one fits as well as the right one
+    if x.shape[1] >= 10 and _may_be_renumbered(clip, relinked := linked(clip)):
+        yield "the points are renumbered in each frame", relinked
     yield "x and y are swapped", at(y, x)
     yield "y is measured from the bottom", at(x, height - y)
     yield "they are percentages of the width and height", at(x * width / 100, y * height / 100)
-    yield "they belong to frames of 256 x 256", at(x * width / 256, y * height / 256)
-    for scale in (0.5, 2, 1.5, 0.67, 0.8, 1.25):
+    for side in (256, 512):
+        yield f"they belong to frames of {side} x {side}", at(x * width / side, y * height / side)
+    for scale in (0.5, 2, 1.5, 0.67, 0.8, 1.25, 1.1):
         yield f"they belong to frames of {scale:g} times the size", at(x / scale, y / scale)
-    for right, down in product((-0.08, 0, 0.08), repeat=2):
+    for right, down in product((-0.08, -0.04, 0, 0.04, 0.08), repeat=2):
         moved = at(x + width * right, y + height * down)
         yield f"they fit better with an offset of ({right:.0%}, {down:.0%}), as after a crop", moved
     for count in (1, 2, 5):
@@ -148,6 +154,24 @@ def retimed(clip: Clip, times: np.ndarray) -> Clip:
     tracks = clip.tracks[before] * (1 - part) + clip.tracks[after] * part
     visible = clip.visible[before] & clip.visible[after]
     return clip._replace(frames=clip.frames[there], tracks=tracks, visible=visible)
+
+
+def linked(clip: Clip) -> Clip:
+    """The first frames; their points have the number of the nearest one in the frame before."""
+    frames, tracks, visible = clip.frames[:12], clip.tracks[:12].copy(), clip.visible[:12].copy()
+    for t in range(1, len(tracks)):
+        there = np.where(visible[t][:, None], tracks[t], np.inf)
+        nearest = np.square(tracks[t - 1][:, None] - there).sum(-1).argmin(1)
+        tracks[t], visible[t] = tracks[t][nearest], visible[t][nearest] & visible[t - 1]
+    return clip._replace(frames=frames, tracks=tracks, visible=visible)
+
+
+def _may_be_renumbered(clip: Clip, relinked: Clip) -> bool:
+    """False if `relinked` gains more only because the first frames have most of the motion."""
+    count = len(relinked.frames)
+    start = Clip(relinked.frames, clip.tracks[:count], clip.visible[:count], clip.size)
+    other = fit(relinked)
+    return other.gain > fit(start).gain + 0.03 or other.along > fit(clip).along + 0.2
 
 
 def fit(clip: Clip) -> Fit:

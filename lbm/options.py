@@ -32,6 +32,7 @@ def complete(cfg: Options) -> None:
 
 def _translate(cfg: Options) -> None:
     check_steps(cfg)
+    check_choice(cfg, "compile", ("on", "off", "auto", None))
     check_choice(cfg, "bn", (None, "train", "frozen"))
     check_choice(cfg, "train_visibility", (*SWITCH, "balanced"))
     check_choice(cfg, "trained_stages", (None, 0, 1, 2, 3))

@@ -28,7 +28,7 @@ Finds: tracks that do not follow the image, or that follow it clearly better aft
 such as swapping x and y or a shift by a frame; hidden points that are marked visible.
 
 Misses: shifts of a few per cent if the camera only rotates, or of one frame if motion is
-uniform; points that are renumbered in only a part of a clip.
+uniform.
 """
 
 

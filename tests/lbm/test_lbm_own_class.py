@@ -155,8 +155,11 @@ def test_eval_names_unreadable_clips_and_needs_one_that_is_not(mine, tmp_path):
 
 @pytest.mark.slow
 def test_two_ranks_train_and_validate_on_a_class_as_on_its_files(mine, tmp_path):
+    held_out = {"files": shutil.copytree(mine.with_name("files"), tmp_path / "copied")}
+    held_out["class"] = f"{shutil.copy(mine, tmp_path)}:Clips"
     for name, root in {"files": mine.with_name("files"), "class": f"{mine}:Clips"}.items():
-        run(*words(root, tmp_path / name, val__root=root, val__drawn=0, batch_size=1), ranks=2)
+        options = {"val__root": held_out[name], "val__drawn": 0, "batch_size": 1}
+        run(*words(root, tmp_path / name, **options), ranks=2)
     for key in ("loss/loss", "val/error"):
         assert logged(tmp_path / "class", key) == logged(tmp_path / "files", key) != []
 
@@ -339,15 +342,11 @@ MY_CLIPS = """class MyClips:
 
 """
 KUBRIC = "class KubricDataset(EpochDataset):\n"
-IMPORT = "from .dataset import {}open_data, training_data\n"
+IMPORT = "from ..dataset import "
 EDITS = [
     ("dataset.py", KUBRIC, MY_CLIPS + KUBRIC),
-    ("train.py", IMPORT.format(""), IMPORT.format("MyClips, ")),
-    (
-        "train.py",
-        "    dataset = open_data(cfg, check=check_data)\n",
-        '    dataset = MyClips("my_clips")\n',
-    ),
+    ("training/sets.py", IMPORT, f"{IMPORT}MyClips, "),
+    ("training/sets.py", "open_data(cfg, check=should_check)", 'MyClips("my_clips")'),
 ]
 
 

@@ -137,9 +137,12 @@ def test_the_check_keeps_2048_of_dense_tracks_and_prefers_visible_ones():
 
 
 @pytest.mark.expensive
-def test_motion_then_rest_is_right():
+def test_motion_then_rest_is_right_unless_the_points_are_renumbered_later():
     visible = np.ones((31, len(GRID)), bool)
     assert agreement.check(*sliding(np.arange(31).clip(max=12)), visible).fault == ""
+    video, tracks = sliding(abs(np.arange(31) - 15))
+    tracks[12:] = list(map(np.random.default_rng(0).permutation, tracks[12:]))
+    assert "renumbered" in agreement.check(video, tracks, visible).fault
 
 
 @pytest.mark.expensive
