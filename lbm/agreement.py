@@ -2,8 +2,8 @@
 alike than patches at one place: that is the gain. Tracks that hardly gain, and whose patches
 differ, are wrong.
 
-These figures alone cannot tell slightly wrong tracks from rough ones. So the tracks are also compared
-with a few changed copies of themselves, of which none may gain clearly more.
+These figures alone cannot tell slightly wrong tracks from rough ones. So the tracks are also
+compared with a few changed copies of themselves, of which none may gain clearly more.
 """
 
 import math
