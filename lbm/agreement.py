@@ -125,6 +125,10 @@ def readings(clip: Clip) -> Iterator[tuple[str, Clip]]:
         yield "the points are renumbered in each frame", relinked
     yield "x and y are swapped", at(y, x)
     yield "y is measured from the bottom", at(x, height - y)
+    yield "the frames are mirrored", at(width - x, y)
+    yield "the frames are upside down", at(width - x, height - y)
+    yield "the frames are rotated counterclockwise", at(y, height - x)
+    yield "the frames are rotated clockwise", at(width - y, x)
     yield "they are percentages of the width and height", at(x * width / 100, y * height / 100)
     for side in (256, 512):
         yield f"they belong to frames of {side} x {side}", at(x * width / side, y * height / side)

@@ -17,7 +17,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TypeVar
 
-import torch
 from tqdm import tqdm
 
 from .. import dist, scope, system
@@ -75,19 +74,6 @@ def raise_failures(failed: Sequence[str], count: int, unit: str) -> None:
     if failed:
         share = f"{len(failed)} of {count} {unit}s failed: " if count > 1 else ""
         raise ValueError(share + in_one_line(failed))
-
-
-def tell_unused(unused: dict[str, str], where: str = "") -> None:
-    """Prints a line for each command-line option that has no effect. unused: {option: reason}."""
-    for option in (word.partition("=")[0] for word in sys.argv):
-        if option in unused and dist.is_main():
-            print(f"{option} has no effect{where}: {unused[option]}")
-
-
-def unused_amp(args: Namespace, device: torch.device) -> dict[str, str]:
-    if args.amp == "off" or (device.type == "cuda" and not args.onnx):
-        return {}
-    return dict.fromkeys(("--amp", "--fp16"), "16-bit precision needs --checkpoint and a CUDA GPU")
 
 
 def progress(items: Iterable[T], title: str, total: int, unit: str) -> Iterator[T]:
