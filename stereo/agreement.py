@@ -2,6 +2,7 @@
 file must hold there. Where it does not, other codecs are tried.
 """
 
+from itertools import product
 from typing import NamedTuple
 
 import cv2
@@ -13,12 +14,11 @@ from .codec import COLOURS, decode, disparity_of, is_known
 from .nets.matches import FEWEST, WIDTH, Points, find_points
 
 SHARE = 0.25  # of the points, at least, agree where all is right, even behind a pane of glass
-BEHIND = 0.03  # see `share_behind`. On three Middlebury pairs it is 0.01 to 0.02
 SURE = 0.75  # this share agrees with a codec that is named
 PIXELS = 2  # a disparity agrees within this many pixels,
 RELATIVE = 0.05  # or within this part of itself, as sensors are noisy
+BENT = 0.1  # `Points.bend` of right images: below 0.01, of a wide lens: 0.3
 DIVISORS = (2, 3, 4, 6, 8, 16, 32, 64, 100, 128, 256)
-_SWAPPED = "left and right images are swapped, or the pair is mirrored or needs an x_offset"
 
 
 class Result(NamedTuple):
@@ -65,6 +65,8 @@ def check(
         return Result(fault=unlike(left, right))
     if turn := points.turn_needed():
         return Result(fault=f"the pair is not rectified: {turn}, and their disparities too")
+    if abs(points.bend) > BENT:
+        return Result(fault="the images still have lens distortion")
     if not points.are_rectified():
         return Result(fault=f"the pair is not rectified: matches lie {points.rows:.1f} rows apart")
     if signs := both_signs(values, codec):
@@ -73,8 +75,11 @@ def check(
     count = len(labels.wanted)
     if count < FEWEST:
         return Result()
+    offset = points.offset_needed()
     if points.are_swapped():
-        return Result(0.0, _SWAPPED, proven=True)
+        if np.median(labels.held) < 0:
+            return Result(0.0, f"the disparities are negative without x_offset: {offset}")
+        return Result(0.0, "left and right images are swapped", proven=True)
 
     best = best_codec(labels)
     inferred = "" if codec else best
@@ -82,36 +87,44 @@ def check(
         return Result()
     codec = codec or best
     share, best_share = labels.share(codec), labels.share(best)
-    chance = 2.5 * np.sqrt((1 - share) / count)
-    if best_share >= SURE and best_share - share > max(0.04, chance, (1 - share) / 2):
+    if best_share >= SURE and _is_better(best_share, share, count):
         fault = f"the disparities match the images when decoded as {best}, not {codec}"
-        if offset := points.offset_needed():
+        if offset:
             fault += f" (negative ones need x_offset: {offset})"
         return Result(share, fault, best, verdict.proves(share, best_share, count))
     if share < SHARE:
         return Result(share, "few disparities match the images with any codec")
-    behind = share_behind(points, disparity_of(values, codec))
-    if share < 0.95 and behind > BEHIND + 2 * np.sqrt(BEHIND / count):
-        fault = f"the disparities are misaligned with the images at {behind:.0%} of the matches"
-        return Result(share, f"{fault}, as if shifted, flipped or of the right image", inferred)
+    if is_misplaced(points, disparity_of(values, codec)):
+        fault = "the disparities are misaligned: shifted, mirrored, or of the right image"
+        return Result(share, fault, inferred)
     return Result(share, "", codec)
 
 
-def share_behind(points: Points, disparity: np.ndarray) -> float:
-    """The share of the matches that are nearer than all labels (H, W) around them.
+def _is_better(share: float, than: float, count: int) -> bool:
+    """Whether `share` of `count` points halves the misses, by more than chance."""
+    chance = 2.5 * np.sqrt((1 - than) / count)
+    return share - than > max(0.04, chance, (1 - than) / 2)
 
-    Glass and mirrors show things that are farther than their label, but nothing shows nearer ones.
+
+def is_misplaced(points: Points, disparity: np.ndarray) -> bool:
+    """Whether labels (H, W) fit the matches clearly better at other places than their own.
+
+    No threshold on the share could tell: a shifted map of a flat scene agrees at more points than
+    a true one of a scene with many edges.
     """
-    spacing = np.sqrt(disparity.size / max(1, np.count_nonzero(disparity)))  # of sparse labels
-    radius = max(3 * points.precision, 2 * spacing)  # an outline's match may be of either surface
-    size = 2 * round(radius) + 1
-    nearest = cv2.dilate(disparity, np.ones((size, size), np.uint8))
-    x, y = _pixels_of(points, disparity)
-    counts = points.on_rows() & (cv2.dilate(disparity, np.ones((5, 5), np.uint8))[y, x] > 0)
-    wanted = points.disparities()[counts]
-    gaps = wanted - nearest[y, x][counts]
-    bias = np.median(gaps).clip(0)  # of a sensor's calibration
-    return float(np.mean(gaps - bias > np.maximum(points.precision, RELATIVE / 2 * wanted)))
+    height, width = disparity.shape
+    left = points.left
+    steps = np.linspace(-0.08, 0.08, 17) * width
+    places = [left, points.right, abs(left - (width - 1, 0)), abs(left - (0, height - 1))]
+    places += [left + shift for shift in product(steps, steps)]
+    found, known = values_at(disparity, np.array(places))
+    counts = known.sum(1).clip(FEWEST)
+    errors = found - points.disparities()
+    bias = np.median(errors[0, known[0]]).clip(-1, 1)  # of a sensor's calibration
+    errors[0] -= bias
+    shares = (known & (np.abs(errors) < points.precision)).sum(1) / counts
+    best = shares.argmax()
+    return shares[best] >= SURE and _is_better(shares[best], shares[0], counts[[0, best]].min())
 
 
 def unlike(left: np.ndarray, right: np.ndarray) -> str:
@@ -139,26 +152,27 @@ def both_signs(values: np.ndarray, codec: str) -> str:
 
 
 def labels_at(points: Points, values: np.ndarray) -> Labels:
-    """What a file holds at the matches, or right beside them."""
+    held, counts = values_at(values, points.left)
+    wanted = points.disparities()
+    counts &= points.on_rows()
+    if np.median(wanted) > 0:  # the few negative ones of converging cameras have no label
+        counts &= wanted > 0
+    return Labels(held[counts], wanted[counts], points.precision)
+
+
+def values_at(values: np.ndarray, places: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    """(what a file holds at places (..., 2) or right beside them, whether there is anything)."""
     known = is_known(values)
     gaps = np.uint8(~known)
     kind = cv2.DIST_LABEL_PIXEL
     far, nearest = cv2.distanceTransformWithLabels(gaps, cv2.DIST_L2, 3, labelType=kind)
     order = np.zeros(nearest.max() + 1, int)
     order[nearest[known]] = np.flatnonzero(known)
-    x, y = _pixels_of(points, known)
+    x, y = np.moveaxis(np.rint(places).astype(int), -1, 0)
+    inside = (x >= 0) & (x < values.shape[1]) & (y >= 0) & (y < values.shape[0])
+    x, y = x * inside, y * inside
     held = values.reshape(-1, *values.shape[2:])[order[nearest[y, x]]]
-    wanted = points.disparities()
-    counts = (far[y, x] < 2) & points.on_rows()
-    if np.median(wanted) > 0:  # the few negative ones of converging cameras have no label
-        counts &= wanted > 0
-    return Labels(held[counts], wanted[counts], points.precision)
-
-
-def _pixels_of(points: Points, values: np.ndarray) -> np.ndarray:
-    """The columns and rows (2, N) of the matches in a map (H, W) of the left view."""
-    height, width = values.shape
-    return np.rint(points.left).astype(int).clip(0, (width - 1, height - 1)).T
+    return held, inside & (far[y, x] < 2)
 
 
 # ------------------------------------------------------------------------------ codecs
@@ -215,11 +229,11 @@ def _fitted_codecs(labels: Labels) -> list[str]:
     if not counts.any():
         return []
     codes, wanted = codes[counts], labels.wanted[counts]
-    offset = f"{plain}{np.median(wanted - codes):+.1f}"
+    offset = f"{plain}{round(2 * np.median(wanted - codes)) / 2:+g}"
     if plain == "fsd":
         return [f"fsd*{_rounded_median(wanted / codes)}", offset]
-    divisor, product = _rounded_median(codes / wanted), _rounded_median(codes * wanted)
-    return [f"div:{divisor}", offset, f"over:{product}"]
+    divisor, dividend = _rounded_median(codes / wanted), _rounded_median(codes * wanted)
+    return [f"div:{divisor}", offset, f"over:{dividend}"]
 
 
 def _rounded_median(numbers: np.ndarray) -> str:

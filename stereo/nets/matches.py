@@ -21,6 +21,7 @@ class Points(NamedTuple):
     right: np.ndarray
     precision: float  # pixels
     rows: float = 0.0  # by which they are off near the edges
+    bend: float = 0.0  # by the lens: places are off by this times their distance squared, in widths
 
     def disparities(self) -> np.ndarray:
         return self.left[:, 0] - self.right[:, 0]
@@ -96,7 +97,7 @@ def find_points(left: np.ndarray, right: np.ndarray, width: int = WIDTH) -> Poin
         if len(pairs) < max(FEWEST, 0.03 * count):  # any two images have as many
             continue
         there = places[0][pairs[:, 0]], places[1][pairs[:, 1]]
-        points = Points(*there, precision, off_rows(*there, left.shape[:2], precision))
+        points = Points(*there, precision, *off_rows(*there, left.shape[:2], precision))
         low, high = points.reach()
         if distinct == _DISTINCT or low > -1 or high < 1:  # true repeats match to both sides
             return points
@@ -117,16 +118,20 @@ def alike(left: np.ndarray, right: np.ndarray, distinct: float = 0.0) -> np.ndar
     return np.column_stack([rows, nearest])[(least < 0.7**2 * squares.min(1)) & is_unique]
 
 
-def off_rows(left: np.ndarray, right: np.ndarray, size: tuple[int, ...], precision: float) -> float:
-    """`Points.rows` of matches (N, 2) in images (height, width). Wrong matches do not count, and
-    it is 0 unless the cameras explain a good part of the differences between rows, or hardly any
+def off_rows(
+    left: np.ndarray, right: np.ndarray, size: tuple[int, ...], precision: float
+) -> tuple[float, float]:
+    """`rows` and `bend` of matches (N, 2) in images (height, width). Wrong matches do not count,
+    and both are 0 unless they explain a good part of the differences between rows, or hardly any
     match is on its row.
     """
+    if not len(left):
+        return 0.0, 0.0
     height, width = size
     x, y = (left - (width / 2, height / 2)).T / width
     x_right, y_right = (right - (width / 2, height / 2)).T / width
     bent = y * (x_right**2 + y_right**2 - x**2 - y**2)
-    causes = np.column_stack([np.ones_like(x), x, y, bent])  # shifted, turned, larger, a lens
+    causes = np.column_stack([np.ones_like(x), x, y, bent])  # shifted, turned, larger
     rows = right[:, 1] - left[:, 1]
     wrong = lambda by: causes @ by - rows
     by = least_squares(wrong, np.zeros(4), loss="soft_l1", f_scale=0.2).x
@@ -134,8 +139,11 @@ def off_rows(left: np.ndarray, right: np.ndarray, size: tuple[int, ...], precisi
     limit = 2 * precision
     if residuals.clip(max=limit).mean() > 0.7 * np.abs(rows).clip(max=limit).mean():
         is_off = (np.abs(rows) < limit).mean() < 0.1  # by depth, if one camera is higher
-        return float(np.median(np.abs(rows))) if is_off else 0.0
-    return float(np.percentile(np.abs(causes @ by)[residuals < limit], 90))
+        return float(np.median(np.abs(rows))) if is_off else 0.0, 0.0
+    near = residuals < limit
+    total, bend = np.percentile(np.abs([causes @ by, bent * by[3]])[:, near], 90, axis=1)
+    scatter = np.percentile(residuals[near], 75)
+    return float(total), float(-by[3] / width) if bend > max(0.3, 2 * scatter) else 0.0
 
 
 def scale_within(reach: float, farthest: float) -> float:

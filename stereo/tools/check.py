@@ -18,7 +18,7 @@ from ..views import read_views
 
 CHECK_HELP = """\
 Compares feature matches with the stored disparity, within 2 pixels or 5 %. To allow for glass, a
-pair is listed only if under 25 % agree, or if several per cent are nearer than their labels.
+pair is listed only if under 25 % agree, or if the labels fit much better somewhere else.
 
 Names the setting for: disparity in a different unit, depth instead of disparity, or resized images
 (`codec`); converging cameras (`x_offset`).
@@ -26,8 +26,7 @@ Names the setting for: disparity in a different unit, depth instead of disparity
 Also finds: left and right swapped; flipped or shifted maps, and those of the right view; unrelated,
 unrectified or distorted images. The output image shows which it is.
 
-Misses: smoothed, clipped or noisy disparities; offsets below a pixel; misplaced maps of scenes
-whose disparities differ by only a few pixels.
+Misses: smoothed, clipped or noisy disparities; offsets below a pixel.
 """
 
 

@@ -380,7 +380,7 @@ def test_mistakes_show_when_the_set_is_opened(name, message, file):
         ("tools/data.py pack {} {out}", "`pack` works only on files"),
         ("tools/data.py index {}", "`index` works only on files"),
         ("tools/data.py check {} --codec div:2", "`codec` applies only to files"),
-        ("eval.py --data {} --benchmark eth3d", "--benchmark needs the original data set"),
+        ("eval.py --data {} --checkpoint small --benchmark eth3d", "--benchmark needs"),
     ],
 )
 def test_what_needs_files_is_refused(command, message, file, tmp_path):
