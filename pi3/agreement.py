@@ -124,6 +124,7 @@ def examine(reader: Reader, item: int) -> Finding:
     # Fitted poses show how many points could agree. The rest may lie on things that move
     fitted = fit.agreeing(better, matches, posed=False)[0] if other < verdict.BAD else 0.0
     blames_poses = len(matches) > 2 and fitted >= (verdict.BAD if other < FIT else verdict.GOOD)
+    is_wrong = False
     if is_stretched:
         readings = [Reading(STRETCHED)]
     elif fit.fades_into_holes(some) and not verdict.proves(given, other, points):
@@ -132,8 +133,11 @@ def examine(reader: Reader, item: int) -> Finding:
         readings.append(other_unit(reader, item, stored, factor, better, matches))
     elif fit.is_resized(some) and not verdict.proves(given, other, points):
         readings = [Reading(fit.RESIZED)]
-    elif blames_poses or (len(matches) > 2 and other < FIT / 2):
-        readings = [Reading(POSES_MISFIT if blames_poses else NOTHING_FITS)]
+    elif blames_poses:
+        readings = [_best_form(reader, frames, len(numbers), matches)]
+        is_wrong = other < FIT and verdict.proves(other, fitted, points)
+    elif len(matches) > 2 and other < FIT / 2:
+        readings = [Reading(NOTHING_FITS)]
     elif not readings and given >= verdict.GOOD:
         readings = other_centres(reader, frames, matches, stored.shape)
     faults = [reading for reading in readings if reading.fault]
@@ -141,10 +145,17 @@ def examine(reader: Reader, item: int) -> Finding:
     if _TRAFFIC in fault and (setting := setting_of(reader, faults[:-1])):
         fault += f". If nothing in the scene moves, the poses are wrong: set {setting}"
     proven = verdict.proves(given, other, points) and not is_stretched and _TRAFFIC not in fault
-    proven |= fault == POSES_MISFIT and other < FIT and verdict.proves(other, fitted, points)
+    proven |= is_wrong
     drawn = picture(frames(0), matches, [frames, better][: 1 + (better is not frames)])
     unsure = _why_unsure(matches, given)
     return Finding("", given, fault, setting_of(reader, faults), proven, "", unsure, drawn)
+
+
+def _best_form(reader: Reader, frames: Frames, count: int, matches: list[Match]) -> Reading:
+    """For poses that do not fit: the other direction and axes under which most points agree."""
+    others = forms(reader)[1:]
+    shares = [fit.agreeing(it.frames(frames, count), matches, posed=True)[0] for it in others]
+    return others[int(np.argmax(shares))] if max(shares) >= verdict.GOOD else Reading(POSES_MISFIT)
 
 
 def _why_unsure(matches: list[Match], share: float) -> str:

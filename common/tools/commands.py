@@ -70,8 +70,7 @@ Ambiguous images and depth maps, also in training and inference (*: the choice i
 
 RGBD_CONVERT = f"""\
 Depth is dropped and counted if its pixel is transparent, if undistortion moves it out of the image,
-or if an option excludes it. The samples of a missing source stay. A camera's skew is removed: for
-moge always, for pi3 above 1 % of fx.
+or if an option excludes it. The samples of a missing source stay. A camera's skew is removed.
 
 {VERIFIED}
 {RERUN}

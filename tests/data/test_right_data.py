@@ -311,7 +311,7 @@ def test_transposed_rotations_stop_a_run(tmp_path):
     for frame in frames:
         frame["cam_to_world"][:3, :3] = frame["cam_to_world"][:3, :3].T.copy()
     root = write_pi3(tmp_path / "set", [frames])
-    with pytest.raises(ValueError, match="the rotations are transposed"):
+    with pytest.raises(ValueError, match="the poses do not match"):
         pi3_agreement.check([RGBDFolder(root)])
 
 

@@ -276,7 +276,7 @@ def test_a_sequence_with_a_lost_pose_is_checked_and_scored(home):
 @pytest.mark.expensive
 def test_float_millimetres_are_not_blamed_on_the_poses(home):
     finding = agreement.examine(find_reader(f"{home}/mine.py:millimetres"), 0)
-    assert "divide it by 1000" in finding.fault and not finding.setting
+    assert finding.setting == "data.folder.depth_scale=1000"
 
 
 def test_depth_scale_divides_floats_too(home):

@@ -220,7 +220,6 @@ def test_the_check_judges_the_depth_of_a_lidar(tmp_path):
     rng = np.random.default_rng(0)
     known = rng.random((120, 160)) < 0.007
     assert int(re.search(r"reprojection inliers: (\d+)%", line("right", known))[1]) > 80
-    assert "WARNING: 1 of 1 checked sample may be wrong" in line(
-        "bad", known, direction="world_to_camera"
-    )
+    with pytest.raises(ValueError, match="poses=world_to_camera"):
+        line("bad", known, direction="world_to_camera")
     assert "too few of the matched points have depth" in line("few", rng.random((120, 160)) < 2e-4)
