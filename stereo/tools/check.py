@@ -20,11 +20,9 @@ CHECK_HELP = """\
 Compares feature matches with the stored disparity, within 2 pixels or 5 %. To allow for glass, a
 pair is listed only if under 25 % agree, or if the labels fit much better somewhere else.
 
-Names the setting for: disparity in a different unit, depth instead of disparity, or resized images
-(`codec`); converging cameras (`x_offset`).
-
-Also finds: left and right swapped; flipped or shifted maps, and those of the right view; unrelated,
-unrectified or distorted images. The output image shows which it is.
+Finds: disparity in a different unit, depth instead of disparity, or resized images (set `codec`);
+converging cameras (set `x_offset`); left and right swapped; unrelated or unrectified images; lens
+distortion; maps that are flipped, shifted or of the right view (the output image shows which).
 
 Misses: smoothed, clipped or noisy disparities; offsets below a pixel.
 """
