@@ -29,6 +29,7 @@ BATCH_KEYS = frozenset(
     | {"sequence", "frames", "path", "set", "position", "bad", "local_points", "mask"}
     | {"uses", "given_depth", "units", "pose_noise", "conditions", "with_depth", "with_pose"}
 )
+VALIDATION_SIZE = 518, 336  # default (width, height) if the training resolution varies
 _View = dict[str, np.ndarray]
 _NEARBY = 32  # frames that are tried in place of one whose pose is lost
 _PROBES = 5  # poses that measure the motion of a sequence

@@ -39,10 +39,7 @@ def open_sets(workspace: Workspace) -> RunData:
         _refuse_unlisted(dataset)
         lines = agreement.check(dataset.readers)
         if cfg.data.replay and cfg.data.replay_from not in ("generated", None):
-            replayed = agreement.check([replay_reader(cfg.data.replay_from)], way_out="")
-            if any("data.folder." in line for line in replayed):
-                replayed += ["data.replay_from does not use the options of data.folder: convert it"]
-            lines += replayed
+            lines += agreement.check([replay_reader(cfg.data.replay_from)], way_out="")
         for line in lines:
             log.text(line)
     else:
@@ -112,9 +109,9 @@ def build_validation(
 
 
 def _eval_options(name: str, cfg: Options) -> Iterator[object]:
-    """Yields the words with which eval.py scores the held-out sequences of the set `name`."""
+    """Yields the words with which eval.py repeats the validation on the set `name`."""
     section = cfg.data[name]
-    yield from ["--data", root_of(name, section, "test")]
+    yield from ["--data", root_of(name, section, "test"), "--table"]
     if name != "folder":
         yield from ["--kind", name]
     for key in FOLDER_OPTIONS if name == "folder" else ():

@@ -18,8 +18,9 @@ from common.options import Options
 from common.scores import Measure, Result
 
 from .. import metrics
-from ..dataset import REFERENCE, Mixture, held_out_loader, held_out_read, prepare, validation_size
+from ..dataset import REFERENCE, Mixture, held_out_loader, held_out_read, prepare
 from ..draw import held_out_row
+from ..inference import settings
 from ..inference.network import finite_views, predict
 from ..model import Pi3, as_arrays
 from ..nets.geometry import transform
@@ -215,7 +216,7 @@ def validate(
     {"NAME/score": ...} of each data set if there are several; pictures of the first set's first
     `drawn` samples. sky: see `dataset.prepare`. sources: see `dataset.held_out_read`.
     """
-    size = validation_size(cfg)
+    size = settings.validation_size(cfg)
     device = next(model.parameters()).device
     dtype = dist.autocast_dtype(cfg.amp, device)
     rows, pictures, names, bad = {}, {}, {}, []
@@ -239,7 +240,7 @@ def validate(
                 continue
             out, truth = as_arrays(out), truth_of(batch, published=False)
             row = {f"loss/{name}": float(value) for name, value in losses.items()}
-            rows[name, position] = row | or_failure(sample_scores, out, truth)
+            rows[name, position] = row | sample_scores(out, truth)
             if position < drawn and samples is next(iter(sets.values())):
                 with skipping_plot():
                     pictures[position] = held_out_row(out, truth, frames)
@@ -262,13 +263,19 @@ def summary_of_one(row: dict, total: Callable = summary) -> dict:
     return total([row]) | ({"failed": row["failed"]} if "failed" in row else {})
 
 
-def sample_scores(out: dict[str, np.ndarray], truth: dict[str, np.ndarray]) -> dict:
-    """Pose, point and depth scores of a validation sample."""
-    scores = pose_scores(out, truth)
-    if truth["mask"].any():
-        depth, true = depth_pairs(out, list(truth["depth"]), published=False)
-        scores |= metrics.depth_errors(depth, true, "median", exact=True)
-    return scores
+def sample_scores(
+    out: dict[str, np.ndarray], truth: dict[str, np.ndarray], published: bool = False
+) -> dict:
+    """Pose, point and depth scores of one scene. published: see `pose_scores`."""
+
+    def score(out: dict, truth: dict) -> dict:
+        scores = pose_scores(out, truth, published)
+        if truth["mask"].any():
+            depth, true = depth_pairs(out, truth["depth"], published)
+            scores |= metrics.depth_errors(depth, true, "median", exact=not published)
+        return scores
+
+    return or_failure(score, out, truth)
 
 
 def table_measures(has_depth: bool) -> list[Measure]:

@@ -85,13 +85,14 @@ def test_the_recipe_for_overfitting_validates_on_its_sequence(home, tmp_path):
     assert metrics(tmp_path)[1]["val/point_error"] > 0
 
 
-def test_the_printed_command_scores_the_held_out_part_in_the_units_of_the_run(home, tmp_path):
+def test_the_printed_command_gives_the_table_in_the_units_of_the_run(home, tmp_path):
     shutil.copytree(home / "train", tmp_path / "train")
     shutil.copytree(home / "other", tmp_path / "train/val")
     form = ["data.folder.depth_scale=500", "data.folder.half_pixel=true", "val.samples.folder=2"]
     output = train(tmp_path, tmp_path / "run", *TUNE, *form)
     _, *command = shlex.split(output.partition("Evaluate: ")[2])
     script(*command, "--metrics", "pose", "--out", tmp_path / "scores.json")
-    scores = json.loads((tmp_path / "scores.json").read_text())
-    assert list(scores["sequences"]) == ["two"]
-    assert (scores["options"]["depth_scale"], scores["options"]["half_pixel"]) == (500, True)
+    progress = json.loads((tmp_path / "run/progress.json").read_text())
+    table = json.loads((tmp_path / "scores.json").read_text())["table"]
+    for name in ("point_error", "abs_rel", "auc@30"):
+        assert table[name] == pytest.approx(progress["scores"][str(progress["best"])]["own"][name])

@@ -70,6 +70,24 @@ def test_a_run_inherits_refinement_and_an_option_overrides_it(home, tmp_path):
     assert "refine off (option)" in output and "refining with" not in output
 
 
+@repetition  # of test_as_reported.py: eval.py gives the table's scores
+def test_eval_prints_the_figures_of_the_table(home, tmp_path):
+    words = ["pi3/eval.py", "--checkpoint", home / "run", "--no_check", "--metrics", "pose"]
+    output = script(*words, "--data", home / "data/val", "--out", tmp_path / "scores.json")
+    progress = json.loads((home / "run/progress.json").read_text())
+    best = progress["scores"][str(progress["best"])]["own"]
+    scores = json.loads((tmp_path / "scores.json").read_text())
+    assert scores["refined"]
+    for name in ("point_error", "abs_rel", "auc@30"):
+        assert scores["table"][name] == pytest.approx(best[name])
+    figure = re.search(r"on the run's validation samples.*point error (\S+) %", output)[1]
+    assert float(figure) == pytest.approx(100 * best["point_error"], rel=0.01)
+    words += ["--data", home / "data/one", "--no-refine"]
+    assert "run's validation" not in script(*words) and "run's validation" in script(
+        *words, "--table"
+    )
+
+
 def test_eval_scores_the_held_out_part_and_says_what_it_scored(home, tmp_path):
     words = ["pi3/eval.py", "--checkpoint", f"{home}/run:3", "--no_check", "--metrics", "pose"]
     words += ["--data", home / "data", "--out", tmp_path / "scores.json"]

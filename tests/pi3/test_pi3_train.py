@@ -568,7 +568,7 @@ def test_inference_options(sequences, tmp_path, monkeypatch, capsys):
     assert b"element vertex 50" in (out / "points.ply").read_bytes()
     write(folder / "portrait.jpg", np.zeros((128, 96, 3), np.uint8))
     infer(folder, "--interval", "3")
-    assert "cropped 1 image to the aspect ratio of the first image" in capsys.readouterr().out
+    assert "1 image cropped" in capsys.readouterr().out
     with pytest.raises(ValueError, match="cannot open this video"):
         infer((out / "points.ply").rename(tmp_path / "points.ply"))
     (folder / "004.jpg").write_bytes(b"cut")

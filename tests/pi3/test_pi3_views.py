@@ -256,7 +256,7 @@ def test_the_check_examines_the_replay_data(command, tmp_path):
     wrong = write_sequence(tmp_path / "wrong", walk(8), direction="world_to_camera")
     words = [f"workspace={tmp_path / 'run'}", f"data.folder.root={right}", "data.check=true"]
     output = script(*command, *words, "data.replay=0.1", f"data.replay_from={wrong}", "max_steps=1")
-    assert "world-to-camera" in output and "does not use the options of data.folder" in output
+    assert "world-to-camera" in output and str(wrong) in output
 
 
 @pytest.mark.expensive
