@@ -13,11 +13,11 @@ from runs import ROOT, metrics, script, section
 
 from common.files.images import write_png16
 from common.images import read_image, write_image
-from lbm.inference import pseudo_labels as lbm_labels
-from lbm.tools.data import _open_own
+from lbm.inference import results as lbm_labels
+from lbm.tools._source import open_source
 from moge.inference import pseudo_labels as moge_labels
 from moge.readers import read_index, read_instance
-from stereo.inference import pseudo_labels as stereo_labels
+from stereo.inference import results as stereo_labels
 
 PAGE = section("fine-tuning", "Distillation from a teacher's predictions")
 PAGE += section("fine-tuning", "From lidar")
@@ -94,7 +94,7 @@ def test_uncertain_points_are_unknown_and_hidden_ones_hidden(tmp_path):
         "uncertainty": np.float32([[0.1, 0.7, 0.9, np.nan]]),
     }
     lbm_labels.write_labels(tmp_path, [np.zeros((8, 8, 3), np.uint8)], result)
-    _, _, visible, known = _open_own(tmp_path)
+    _, _, visible, known = open_source(tmp_path)
     assert visible.tolist() == [[True, False, False, False]]
     assert known.tolist() == [[True, False, True, False]]
 

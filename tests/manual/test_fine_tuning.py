@@ -67,7 +67,7 @@ def test_the_worked_example_runs_in_order(tmp_path):
     for command in runs.readme_commands(runs.ROOT / "docs" / "fine-tuning.md", "A worked example"):
         command = command.replace("--init base", "--init small")
         command = command.replace("--steps 60", f"--steps 1 {SHORT} accumulation=1 data.replay=0")
-        command = command.replace("--split .val.txt", "--split .val.txt --limit 1")
+        command = command.replace("eval.py", "eval.py --limit 1")
         words = command.split()[1:]
         words = [f"{tmp_path}/{it}" if it.startswith(("data/", "out/")) else it for it in words]
         outputs.append(runs.script(*words))
@@ -90,7 +90,6 @@ def test_the_quick_trial_only_trains(tmp_path, tmp_path_factory):
     assert list(logged) == [1] and logged[1]["loss/loss"] > 0
     assert not [tag for tag in logged[1] if tag.startswith(("val/", "reference/"))]
     assert "generated scenes" not in runs.log_of(tmp_path)
-    assert "final evaluation" not in runs.log_of(tmp_path)
 
 
 @pytest.mark.rule

@@ -2,9 +2,7 @@
 
 import ast
 import inspect
-import mmap
 import re
-import warnings
 
 import pytest
 import torch
@@ -14,6 +12,7 @@ from runs import ROOT, difference
 from systems import SYSTEMS, tiny_data
 from torch.utils.data import DataLoader, Dataset
 
+from common.data import EpochDataset
 from lbm.dataset import KubricDataset
 from moge.dataset import MoGeDataset
 from moge.weights import load_model
@@ -82,16 +81,15 @@ def test_a_frozen_teacher_trains_a_student(execute):
 
 
 @pytest.mark.expensive
-@pytest.mark.filterwarnings("error:set_epoch")
 def test_lightning_trains_in_mixed_precision(execute):
     (block,) = [block for block in blocks("python.md") if "lightning" in block]
     module = execute(block)["module"]
-    assert module.dataset.epoch == 1
+    assert module.trainer.current_epoch == 2
     assert all(parameter.isfinite().all() for parameter in module.parameters())
     assert difference(module.model.state_dict(), load_model("small").state_dict())
 
 
-def small_dataset(name: str, tmp_path_factory, containers=lambda options: options) -> Dataset:
+def small_dataset(name: str, tmp_path_factory, containers=lambda options: options) -> EpochDataset:
     kind, folder, options = {
         "lbm": (KubricDataset, "movi_f", {"size": [64, 64], "frames": 2, "points": 16}),
         "stereo": (StereoDataset, "train", {"image_sizes": [[64, 32]], "labels": ["stereo"]}),
@@ -107,33 +105,30 @@ def small_dataset(name: str, tmp_path_factory, containers=lambda options: option
 
 @pytest.mark.parametrize("name", SYSTEMS)
 def test_data_sets_take_any_sequence(name, tmp_path_factory):
-    right = small_dataset(name, tmp_path_factory)[0]
-    found = small_dataset(name, tmp_path_factory, foreign)[0]
-    assert not difference(comparable(found), comparable(right))
+    right = small_dataset(name, tmp_path_factory)
+    found = small_dataset(name, tmp_path_factory, foreign)
+    right.set_epoch(0)
+    found.set_epoch(0)
+    assert not difference(comparable(found[0]), comparable(right[0]))
 
 
 @pytest.mark.parametrize("name", SYSTEMS)
-def test_a_second_epoch_without_set_epoch_warns_once(name, tmp_path_factory):
+def test_without_set_epoch_samples_follow_the_generator_of_torch(name, tmp_path_factory):
     dataset = small_dataset(name, tmp_path_factory)
-    counts = []
-    for _ in range(3):
-        with warnings.catch_warnings(record=True) as said:
-            warnings.simplefilter("always")
-            list(dataset)
-        counts.append(sum("set_epoch" in str(warning.message) for warning in said))
-    assert counts == [0, 1, 0]
+    one_pass = lambda: [comparable(sample) for sample in dataset]
+    torch.manual_seed(0)
+    first, second = one_pass(), one_pass()
+    torch.manual_seed(0)
+    assert difference(first, second) and not difference(first, one_pass())
 
 
-@pytest.mark.expensive
-@pytest.mark.filterwarnings("error:set_epoch")
-def test_workers_without_set_epoch_warn_once(tmp_path_factory, monkeypatch):
-    monkeypatch.setattr("common.data._worker_has_warned", mmap.mmap(-1, 1))
+@pytest.mark.parametrize("persistent", [False, True])
+def test_workers_without_set_epoch_augment_anew(persistent, tmp_path_factory):
     dataset = small_dataset("moge", tmp_path_factory)
-    loader = DataLoader(dataset, num_workers=1, multiprocessing_context="fork")
-    batches = iter(loader)
-    with pytest.raises(UserWarning, match="set_epoch"):
-        next(batches)
-    assert len(list(batches)) + 1 == len(list(loader)) == len(dataset)
+    options = {"persistent_workers": persistent, "multiprocessing_context": "fork"}
+    loader = DataLoader(dataset, batch_size=len(dataset), num_workers=1, **options)
+    (first,), (second,) = loader, loader
+    assert not first["image"].equal(second["image"])
 
 
 def test_persistent_workers_follow_the_epoch(tmp_path_factory):

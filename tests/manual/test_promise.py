@@ -115,14 +115,15 @@ def commands() -> list[str]:
             found.add(match["file"].removeprefix("FOLDER/") + match["arguments"])
         elif match and str(match["module"]).split(".")[0] in PACKAGES:
             path = match["module"].replace(".", "/")
-            found.add(path + ("/__main__.py" if path in PACKAGES else ".py") + match["arguments"])
+            ending = "/__main__.py" if (ROOT / path).is_dir() else ".py"
+            found.add(path + ending + match["arguments"])
     return sorted(found)
 
 
 @cache
 def help_of(path: str, *subcommand: str) -> str:
     module = path.removesuffix(".py").removesuffix("/__main__").replace("/", ".")
-    start = ["-m", module] if module in PACKAGES else [path]
+    start = ["-m", module] if path.endswith("/__main__.py") else [path]
     return script(*start, *subcommand, "--help")
 
 
