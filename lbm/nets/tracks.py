@@ -30,7 +30,7 @@ class Tracks:
         self.block: Tensor | None = None  # (_BLOCK, N, 4) on the device
         self.waiting = 0  # frames in it
         shape = (length, len(queries))
-        self.arrays = {"tracks": np.empty((*shape, 2), np.float32)}
+        self.arrays: dict[str, np.ndarray] = {"tracks": np.empty((*shape, 2), np.float32)}
         self.arrays["visible"] = np.empty(shape, bool)
         self.arrays["uncertainty"] = np.empty(shape, np.float32)
 

@@ -34,7 +34,9 @@ def check(
 ) -> list[str]:
     """Read all objects; return a line for each that is unreadable or does not fit, draw others."""
     names = dataset.names or ()
-    load = lambda item: dataset.load(names[item], np.random.default_rng(0))
+
+    def load(item: int) -> dict:
+        return dataset.load(names[item], np.random.default_rng(0))
 
     def read(item: int) -> None:
         load(item)

@@ -66,6 +66,9 @@ def split_objects(
 class _FirstNames(Subset):
     """The beginning of a long list, which is much faster to go through than by index."""
 
+    def __init__(self, names: Any, indices: range) -> None:
+        super().__init__(names, indices)
+
     def __iter__(self) -> Iterator[str]:
         return islice(self.dataset, len(self))  # type: ignore
 
