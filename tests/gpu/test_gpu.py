@@ -323,12 +323,11 @@ def assert_same_results(found, expected) -> None:
 
 @cases(lbm="t4", stereo="h100", moge="h100", pi3="h100", mvdiff="t4")
 def test_inference_gives_the_results_of_a_cpu(name, card, tmp_path):
-    """--amp has its default value. That it is given is reported only without a GPU."""
+    """--amp has its default value."""
     amp = {"moge": ["--amp", "fp16"], "mvdiff": []}.get(name, ["--amp", "on"])
     words = [f"{name}/infer.py", *INFER[name].split(), *amp, "--checkpoint", "small", "--out"]
-    assert ("--amp has no effect" in runs.script(*words, tmp_path / "cpu")) == bool(amp)
+    runs.script(*words, tmp_path / "cpu")
     output = run(*words, tmp_path / "gpu", gpu=card)
-    assert "no effect" not in output
     assert_same_results(tmp_path / "gpu", tmp_path / "cpu")
     assert output.count("attention kernel") == (name == "lbm")
 

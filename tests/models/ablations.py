@@ -74,8 +74,8 @@ from mvdiff.dataset import MultiViewDataset
 from mvdiff.model import sampler
 from mvdiff.nets import attention
 from mvdiff.training.validation import score_object
-from stereo.tools.collage import collage
 from synth.__main__ import main as synth
+from synth.collage.stereo import collage
 from synth.lbm import clip
 from synth.moge import view
 from synth.pi3 import sequence

@@ -22,7 +22,7 @@ from common.skips import Skips
 from lbm.model import LBM
 from moge.training.loss_table import losses_for
 from pi3.dataset import prepare
-from stereo.tools.data import noise, textured_pair
+from stereo.tools.textures import noise, textured_pair
 
 HELD_OUT = 1000  # the seed of the samples that are scored
 

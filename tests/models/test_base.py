@@ -8,11 +8,11 @@ from repetitions import repetition
 from runs import ROOT, script
 
 from common.images import read_image
-from lbm.tools.collage import clip
 from lbm.weights import load_model as load_tracker
 from stereo.baselines import constant
-from stereo.tools.collage import collage
 from stereo.weights import load_model as load_stereo
+from synth.collage.lbm import clip
+from synth.collage.stereo import collage
 
 
 @pytest.fixture(scope="module")

@@ -16,8 +16,8 @@ NOTE = f"""#!/bin/sh
 import json, os, sys
 with open("calls", "a") as file:
     print(json.dumps(sys.argv[1:]), file=file)
-if "collage.py" in sys.argv[1]:
-    os.makedirs(sys.argv[2])
+if "synth.collage" in sys.argv:
+    os.makedirs(sys.argv[4])
 """
 
 

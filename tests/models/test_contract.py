@@ -299,8 +299,8 @@ def test_lbms_refinement_takes_pil_images_and_names_a_spent_iterator():
     queries, tracks = np.float32([[0, 30, 30]]), np.float32([[[30, 30]], [[31, 31]]])
     with no_user_warning():
         assert lbm_baselines.refine(frames, queries, tracks)[1, 0] == pytest.approx([32, 30], 0.01)
-    with pytest.warns(UserWarning, match="iterator"):
-        assert_equal(lbm_baselines.refine(frames, queries, tracks), tracks)
+    with pytest.raises(ValueError, match="iterator"):
+        lbm_baselines.refine(frames, queries, tracks)
 
 
 @pytest.mark.expensive
@@ -329,20 +329,12 @@ def test_mvdiffs_networks_move_together():
 # ------------------------------------------------------------------------------ doubtful input
 
 
-@pytest.mark.parametrize("frame", [-1, 2])
-def test_lbm_warns_of_a_query_outside_the_video(frame):
-    subject = Subject("lbm", "cpu")
-    with pytest.warns(UserWarning, match=f"frame {frame} "):
-        found = subject.model.infer(iter(subject.images), [[frame, 30, 20], [0, 16, 30]])
-    assert found["tracks"].shape == (2, 2, 2) and np.isfinite(found["tracks"][:, 1]).all()
-
-
-def test_lbm_warns_once_of_frames_of_another_size():
+def test_lbm_takes_frames_of_another_size():
     subject = Subject("lbm", "cpu")
     first, second = subject.images
-    with pytest.warns(UserWarning, match="size") as caught:
+    with no_user_warning():
         found = subject.model.infer([first, second[:32], second[:32]], [[0, 16, 20]])
-    assert len(caught) == 1 and len(found["tracks"]) == 3
+    assert len(found["tracks"]) == 3
 
 
 POINTS = [[4, 4], [12, 8], [20, 16], [28, 24]]
@@ -354,12 +346,13 @@ def new_tracker(points=POINTS) -> Tracker:
 
 
 @pytest.mark.parametrize("point, word", [([0.3, 0.6], "normalised"), ([500, 9], "outside")])
-def test_a_tracker_warns_of_points_that_are_no_pixels_of_the_frame(point, word):
-    with pytest.warns(UserWarning, match=word):
-        tracker = new_tracker([point])
-    with pytest.warns(UserWarning, match=word):
-        tracker.update([False], [point])
-    assert tracker.step(texture(32, 32))["points"].shape == (2, 2)
+def test_a_tracker_refuses_points_that_are_no_pixels_of_the_frame(point, word):
+    with pytest.raises(ValueError, match=word):
+        new_tracker([point])
+    tracker = new_tracker()
+    with pytest.raises(ValueError, match=word):
+        tracker.update([True, False, False, False], [point])
+    assert tracker.last[0].tolist() == POINTS
 
 
 @pytest.mark.parametrize(
@@ -384,49 +377,21 @@ def test_a_tracker_removes_by_a_mask_or_not_at_all(remove, added, kept):
         assert len(tracker.step(texture(32, 32))["points"]) == len(expected)
 
 
-def test_a_tracker_does_not_take_indices_for_a_mask_in_silence():
-    tracker = new_tracker()
-    with pytest.raises(ValueError, match="mask"):
-        tracker.update([1, 3], [[9, 9]])
-    assert tracker.last[0].tolist() == POINTS
-    with pytest.warns(UserWarning, match="indices"):
-        tracker.update([0, 1, 2, 3], [])
-    assert tracker.last[0].tolist() == POINTS[:1]  # as in earlier versions
-    with pytest.warns(UserWarning, match="indices"):
-        tracker.update([0], [])
-
-
-@pytest.mark.parametrize("fov_x", [0.9, 200, [60, -60]])
-def test_moge_warns_of_a_field_of_view_that_is_not_in_degrees(fov_x):
-    with pytest.warns(UserWarning, match="degrees"):
-        Subject("moge2", "cpu").model.infer(torch.rand(2, 3, 28, 42), fov_x)
-
-
 @pytest.mark.expensive
-def test_moge_warns_of_a_panorama_that_is_not_whole():
+def test_moges_panorama_may_be_a_pil_image():
     infer = partial(infer_panorama, Subject("moge2", "cpu").model, view_size=28, num_tokens=4)
     with no_user_warning():
         assert infer(Image.fromarray(texture(16, 32)))["distance"].shape == (16, 32)
-    with pytest.warns(UserWarning, match="2:1"):
-        assert infer(texture(16, 24))["distance"].shape == (16, 24)
 
 
 @pytest.mark.parametrize("form", one_of(["array", "pil", "file"], "array"))
-def test_mvdiff_warns_of_a_picture_without_alpha(form, tmp_path):
+def test_mvdiff_refuses_a_picture_without_alpha(form, tmp_path):
     subject = Subject("mvdiff", "cpu")
     image = Image.fromarray(subject.images[0][..., :3])
     image.save(tmp_path / "photo.jpg")
     picture = {"array": np.array(image), "pil": image, "file": tmp_path / "photo.jpg"}[form]
-    with pytest.warns(UserWarning, match="alpha"):
-        assert "color" in subject.infer(lambda _: picture)
-
-
-@pytest.mark.expensive
-def test_stereo_warns_of_one_image_twice():
-    subject = Subject("stereo", "cpu")
-    for form in (np.copy, subject.tensor):
-        with pytest.warns(UserWarning, match="same"):
-            subject.model.infer(form(subject.images[0]), form(subject.images[0]), iters=1)
+    with pytest.raises(ValueError, match="alpha"):
+        subject.infer(lambda _: picture)
 
 
 @pytest.mark.expensive

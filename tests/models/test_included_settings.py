@@ -1,7 +1,5 @@
 """The included models run at their best settings, and their tensors never change."""
 
-from argparse import Namespace
-
 import numpy as np
 import pytest
 import torch
@@ -11,9 +9,8 @@ from test_sections import parse
 from common import config
 from common.weights import read_tensors, weights_digest
 from stereo.baselines import refine
-from stereo.inference.network import choose_settings
 from stereo.metrics import training_metrics
-from stereo.tools.data import textured_pair
+from stereo.tools.textures import textured_pair
 
 
 @pytest.mark.parametrize(
@@ -41,12 +38,6 @@ def test_stored_settings_and_tensors(file, settings, digest):
 )
 def test_a_fine_tuning_has_the_stored_iterations(name, init, key, value, tmp_path):
     assert config.find(parse(name, tmp_path, f"init={init}"), key) == value
-
-
-@pytest.mark.parametrize("hiera, stored, warns", [(1, 1, True), (1, 8, False), (0, 1, False)])
-def test_hiera_warns_where_the_iterations_are_idle(hiera, stored, warns):
-    lines = choose_settings(Namespace(hiera=hiera), {"iters": stored})
-    assert ("WARNING: --hiera" in lines) == warns
 
 
 def test_the_log_has_the_error_of_the_first_iteration():

@@ -73,8 +73,11 @@ def test_pi3(evaluate):
 @pytest.mark.expensive
 def test_mvdiff(evaluate):
     """Its lead is small: test_mechanisms.py shows that it uses its input."""
-    scores = {name: result["mean"]["normal_deg"] for name, result in evaluate("mvdiff").items()}
-    assert scores["guidance 1"] < scores["input in every view"] < 50
+    scores = evaluate("mvdiff")
+    ours, facing_the_camera = (
+        scores[name]["mean"]["normal_deg"] for name in ("guidance 1", "input in every view")
+    )
+    assert ours < facing_the_camera < 50
 
 
 def test_they_are_small():
