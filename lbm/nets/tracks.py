@@ -157,7 +157,7 @@ def check_places(places: Tensor, height: int, width: int, is_strict: bool = Fals
     Rough labels, and points that a tracker has found, can lie outside. Unless `is_strict`, they may
     do so by 5 % of the frame, and a fifth of them by more.
     """
-    points = places.detach().reshape(-1, 2).cpu().double().numpy()
+    points = np.reshape(places.tolist(), (-1, 2))
     size = np.array([width, height])
     slack = 0 if is_strict else 0.05 * size
     inside = ((points >= -0.5 - slack) & (points <= size + slack)).all(1)  # pixel 0 begins at -0.5

@@ -178,8 +178,8 @@ def fine_tuning(tmp_path: Path) -> list[str]:
     data = shutil.copytree(DATA / "moge", tmp_path / "depths")
     for name in ("replay", "generated"):  # as if generated before: 232 scenes take a minute
         shutil.copytree(data, tmp_path / "run" / name)
-        shutil.copy(data / ".train.txt", tmp_path / "run" / name / ".val.txt")
         (tmp_path / "run" / name / "done").touch()
+    shutil.copy(data / ".train.txt", tmp_path / "run/generated/.val.txt")
     words = f"--config moge/configs/own.yaml --init small data.datasets.0.path={data} max_steps=1"
     words += f" val.datasets.0.path={shutil.copytree(data, tmp_path / 'held_out')}"
     words += " val.datasets.0.split=.train.txt val.images=1 data.check=false accumulation=1"
