@@ -17,7 +17,7 @@ from ..files.cameras import Camera, read_camera, scale_camera
 from ..files.depth import DEPTHS, STRETCHED, check_scale, default_scale, far_plane, fit_depth
 from ..files.depth import in_metres, is_known, is_stretched, list_depths, map_matrix, read_stored
 from ..files.depth import some_stored, unit, without_marks
-from ..files.disk import tell_once
+from ..files.disk import blame, tell_once
 from ..files.frames import MAP_NAME, has_aspect, list_frames, list_photographs, pair_with
 from ..files.images import read_alpha, read_image
 from ..verdict import is_counting, note_left_out
@@ -25,6 +25,7 @@ from . import frames
 from .consistency import UNITS, usual_unit
 
 METRES = (0.1, 500.0)  # where the median depth of a scene may lie, unless its unit is stated
+_NEAREST = 0.01  # metres: no scene is nearer, not even in an endoscope
 _KINECT = 0.00289  # 1 / m: the first Kinect and its like step by this times the square of the depth
 _KINECT_REACH = 15  # metres
 # Accepted folder names, with the standard one first
@@ -84,9 +85,34 @@ def camera_of(
     return camera
 
 
-def unit_of(camera: Camera, depth_scale: float | None) -> float | None:
-    """Returns the depth units per metre; None if neither the option nor the camera file says."""
-    return depth_scale or camera.depth_scale
+def unit_of(stored: np.ndarray, camera: Camera, depth_scale: float | None) -> float:
+    """Returns the units per metre of a stored depth map, by the rule at the top of this file.
+
+    A camera file's unit is that of the sensor's integers, and floats may have been converted to
+    metres since. So it does not count for floats that it would put out of all range.
+    """
+    scale = depth_scale or camera.depth_scale or default_scale(stored)
+    if stored.dtype.kind != "f" or scale == 1 or not (known := is_known(stored)).any():
+        return scale
+    middle = float(np.median(stored[known])) / scale
+    fault = f"at {scale:g} units per metre, these floats have a median depth of {middle:.2g} m"
+    if depth_scale:
+        if middle < _NEAREST:
+            remedy = "store metres and omit depth_scale; camera.json may state the unit of integers"
+            raise ValueError(f"{fault}: {remedy}")
+        return scale
+    if _NEAREST <= middle < METRES[0]:
+        raise ValueError(
+            f"{fault}: confirm that with --depth_scale {scale:g}, or pass 1 for metres"
+        )
+    return scale if METRES[0] <= middle <= METRES[1] else 1.0
+
+
+def read_metres(path: Path, camera: Camera, depth_scale: float | None) -> np.ndarray:
+    """Reads a depth map (H, W) as float32 metres, with 0 where it is unknown."""
+    stored = read_stored(path)
+    with blame(path):
+        return in_metres(stored, unit_of(stored, camera, depth_scale))
 
 
 def read_rgbd(
@@ -107,7 +133,7 @@ def read_rgbd(
         photo, K = read_view(image, camera, (2 * camera.K[1, 2], 2 * camera.K[0, 2]))
         metres = np.zeros(photo.shape[:2], np.float32)
     else:
-        metres = in_metres(read_stored(depth), unit_of(camera, depth_scale))
+        metres = read_metres(depth, camera, depth_scale)
         photo, K = read_view(image, camera, metres.shape)
         if not has_aspect(photo, metres.shape[::-1]):
             sizes = [f"{it.shape[1]} x {it.shape[0]}" for it in (metres, photo)]
@@ -208,7 +234,7 @@ def check_unit(folder: Path, depths: list[Path], camera: Camera, depth_scale: fl
     """
     stored = some_stored(depths) or [read_stored(depths[0])]  # which raises the first one's error
     default = default_scale(stored[0])
-    if scale := unit_of(camera, depth_scale):
+    if scale := depth_scale or camera.depth_scale:
         if default != 1 or scale < 0:  # floats may be kilometres
             check_scale(scale)
         return

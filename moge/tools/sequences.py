@@ -22,8 +22,8 @@ from PIL import Image
 
 from common.errors import noting, plural, skipping
 from common.files.cameras import Camera, check_centre, normalised
-from common.files.depth import TINIEST, default_scale, far_plane, some_stored, unit
-from common.files.disk import fingerprint
+from common.files.depth import TINIEST, far_plane, some_stored, unit
+from common.files.disk import blame, fingerprint
 from common.files.frames import in_order
 from common.files.storage import list_samples, read_bytes
 from common.rgbd import folder as rgbd
@@ -99,8 +99,9 @@ class FolderSequence:
         rgbd.check_unit(self.folder, depths, camera, self.options.depth_scale)
         if not is_metric(self.folder):
             return "(unknown scale)"
-        stated = rgbd.unit_of(camera, self.options.depth_scale)
-        scales = {stated} if stated else set(map(default_scale, some_stored(depths)))
+        with blame(self.folder):
+            given = camera, self.options.depth_scale
+            scales = {rgbd.unit_of(stored, *given) for stored in some_stored(depths)}
         return f"m, values read as {' and '.join(map(unit, sorted(scales)))}"
 
     def read(self, name: str) -> Instance:
@@ -119,7 +120,7 @@ class FolderSequence:
         depth = _within_limits(depth, options.border, options.max_depth)
         low, high = rgbd.METRES
         is_unusual = bool(((depth < low) | (depth > high)).any())
-        has_unit = is_unusual and bool(rgbd.unit_of(camera, options.depth_scale))
+        has_unit = is_unusual and bool(options.depth_scale or camera.depth_scale)
         if options.distance:
             rays = unproject(np.ones_like(depth), K)
             depth = (depth / np.linalg.norm(rays, axis=-1)).astype(np.float32)

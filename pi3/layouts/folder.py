@@ -8,8 +8,7 @@ import numpy as np
 
 from common.files import storage
 from common.files.cameras import Camera
-from common.files.depth import default_scale, fit_depth, in_metres, is_stretched, read_stored
-from common.files.depth import some_stored
+from common.files.depth import fit_depth, in_metres, is_stretched, read_stored, some_stored
 from common.files.disk import tell_once
 from common.files.frames import list_frames, pair_with
 from common.files.index import InScenes, Listing
@@ -176,8 +175,10 @@ class RGBDFolder(sampling.Reader):
         image_name, depth_name, name = self.usable(item)[number]
         depth_file = folder / depth_name if depth_name else None
         camera = self.camera_of(item, number)
-        scale = unit_of(camera, self.depth_scale)
-        if depth_file and scale and scale < 1:  # metres per unit, unless the depth is floats
+        scale = self.depth_scale
+        if (
+            depth_file and (scale or camera.depth_scale or 1) < 1
+        ):  # metres per unit, unless the depth is floats
             check_unit(folder, [depth_file], camera, scale)
         photo = folder / image_name
         image, depth, K, _ = read_rgbd(photo, depth_file, camera, scale, self.in_metres(item))
@@ -193,8 +194,9 @@ class RGBDFolder(sampling.Reader):
         return depth
 
     def units(self, item: int) -> float:
-        stated = unit_of(self.camera_of(item), self.depth_scale)
-        return stated or default_scale(read_stored(self.depth_files(item)[0]))
+        return unit_of(
+            read_stored(self.depth_files(item)[0]), self.camera_of(item), self.depth_scale
+        )
 
     def stored_pose(self, item: int, number: int) -> np.ndarray | None:
         if type(self) is not RGBDFolder:  # a subclass may change the poses

@@ -29,6 +29,8 @@ def write(folder, stored, **stated):
         (np.float32, 1, {}, None),
         (np.float32, 1000, {}, 1000),
         (np.float32, 1000, {"depth_scale": 1000}, None),
+        (np.float32, 1, {"depth_scale": 1000}, None),
+        (np.float32, 1, {"depth_scale": 0.001}, None),
         (np.uint16, 6553.5, {"scale": 6553.5}, None),
         (np.uint16, 5000, {"depth_scale": 1000}, 5000),
         (np.uint16, 1000, {"scale": 1}, None),
@@ -47,6 +49,12 @@ def test_an_absurd_default_unit_is_refused_and_a_typed_one_believed(tmp_path):
     with pytest.raises(ValueError, match="--depth_scale"):
         check_unit(tmp_path, [depth], camera, None)
     check_unit(tmp_path, [depth], camera, 1)
+
+
+@pytest.mark.parametrize("units, typed", [(1, 5000), (20, None)])
+def test_floats_that_may_be_metres_are_not_divided(units, typed, tmp_path):
+    with pytest.raises(ValueError, match=r"d\.npy.*depth_scale"):
+        read_rgbd(*write(tmp_path, WALL * units, depth_scale=1000), typed)
 
 
 def test_depth_may_have_another_size_but_no_other_shape(tmp_path):
