@@ -3,9 +3,8 @@
 python tests/pretended_gpu.py tests/support/contract.py NETWORK RULE...
 
 Beyond what that page says:
-- `infer` takes arrays with any strides, and in lbm and pi3 iterators of images. A suspicious value
-  range gives a warning, and a wrong layout is an error. It warns of input that infer.py refuses,
-  such as a query outside the video. Its result does not depend on earlier calls or other threads.
+- `infer` takes arrays with any strides, and in lbm and pi3 iterators of images. A wrong value range
+  or layout is an error. Its result does not depend on earlier calls or other threads.
   It may synchronise with the GPU, which stalls a training loop that calls it.
 - After a cast, geometry and the results of `infer` keep their dtype. Casts are inaccurate for moge
   and pi3 in bfloat16, and for mvdiff's autoencoder in float16.
@@ -242,9 +241,9 @@ def teacher(subject: Subject) -> None:
 
 
 def mistakes(subject: Subject) -> None:
-    with pytest.warns(UserWarning, match=r"seems to be in 0\.\.1"):
+    with pytest.raises(ValueError, match=r"0\.\.255"):
         subject.infer(lambda x: x[..., :3] / 255)
-    with pytest.warns(UserWarning, match=r"far outside 0\.\.1"):
+    with pytest.raises(ValueError, match=r"0\.\.1"):
         subject.infer(lambda x: subject.tensor(x).float())
     with pytest.raises(ValueError, match=r"expected \(H, W, [34]\)"):
         subject.infer(lambda x: x.transpose(2, 0, 1))
