@@ -77,6 +77,14 @@ def test_an_added_capture_goes_to_the_side_of_its_folder(tmp_path, capsys):
         convert(tmp_path / "in", tmp_path / "out", "--val", 1)
 
 
+def test_a_test_capture_that_was_converted_for_training_is_refused(tmp_path):
+    for seed, name in enumerate(["train/a", "val/b", "test/c"]):
+        capture(tmp_path / "in" / name, seed)
+    assert convert(tmp_path / "in/test/c", tmp_path / "out") == 0
+    with pytest.raises(ValueError, match=r"out has c\b"):
+        convert(tmp_path / "in", tmp_path / "out")
+
+
 def test_own_sequences_may_be_named_like_scannets(tmp_path):
     write_small(tmp_path / "scene0000_00", range(2), colour=".jpg")
     assert isinstance(find_reader(tmp_path), RGBDFolder)
