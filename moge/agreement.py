@@ -171,7 +171,8 @@ def faults_of(depth: np.ndarray) -> list[str]:
     if is_far and counts[-1] > 0.02 * counts.sum() and are_holes(depth):
         faults.append("the largest depth seems to mark unknown pixels, instead of 0")
     elif far_plane(depth).any():
-        faults.append("the largest depth is the sky at a far plane: convert the frames again")
+        remedy = "convert the frames again, or if it stays, leave out these scenes"
+        faults.append(f"the largest depth is the sky at a far plane: {remedy}")
     return faults
 
 

@@ -110,6 +110,9 @@ def _adopt_architecture(cfg: Options) -> None:
     if cfg.parts.unet_config:
         stored = read_config(cfg.parts.unet_config, "unet")
         keys += ["cd_attention_mid", "projection_class_embeddings_input_dim"]
+        joins = stored.get("cd_attention_mid") and not cfg.last_given("model.cd_attention_mid")
+        if joins and cfg.data.pred_type == "mix" and not cfg.last_given("data.pred_type"):
+            cfg.data.pred_type = "joint"
     elif file := weights_file(cfg):
         stored = read_weights(unet_file(file))[1].get("config") or {}
     elif cfg.from_scratch:
