@@ -100,8 +100,8 @@ def test_a_scene_without_depth_names_its_file(tmp_path):
     assert str(file) in error_of(WAI, tmp_path)
 
 
-@pytest.mark.parametrize("steps, unit, place", [(346, 5000, 0), (920 * 0.055 * 32, 1000, 1)])
-def test_moge_offers_the_unit_of_a_kinect_and_of_another_camera(steps, unit, place, frames):
+@pytest.mark.parametrize("steps, unit", [(346, 5000), (920 * 0.055 * 32, 1000)])
+def test_moge_offers_the_unit_of_a_kinect_and_takes_that_of_another_camera(steps, unit, frames):
     """steps: focal length x baseline x subpixel steps, of a Kinect and of a RealSense D415."""
     metres = np.geomspace(0.6, 4, 120 * 160).reshape(120, 160)
     stored = np.round(unit * steps / np.round(steps / metres)).astype(np.uint16)
@@ -111,8 +111,8 @@ def test_moge_offers_the_unit_of_a_kinect_and_of_another_camera(steps, unit, pla
     (frames / "intrinsics.txt").write_text("150 150 79.5 59.5")
     command = "moge/tools/data.py", "convert", frames, frames.with_name("out")
     offered = re.findall(r"--depth_scale (\d+)", script(*command, code=2))
-    assert offered == ["5000", "1000"]
-    median = re.search(r"median depth ([\d.]+)", script(*command, "--depth_scale", offered[place]))
+    assert offered == ["5000"]
+    median = re.search(r"median depth ([\d.]+)", script(*command, "--depth_scale", unit))
     assert float(median[1]) == pytest.approx(np.median(metres), rel=0.05)
 
 

@@ -64,8 +64,8 @@ def test_a_mixture_names_the_key_to_use(name, recipe, key):
 @pytest.mark.parametrize(
     "words, hint",
     [
-        ("--out x", "--workspace"),
-        ("--device cpu", "CUDA_VISIBLE_DEVICES"),
+        ("--out x", "'out'.*no such option"),
+        ("--device cpu", "'device'.*no such option"),
         ("--batch_sise 1", "did you mean 'batch_size'"),
         ("--elephant 1", "no such option"),
     ],

@@ -30,9 +30,7 @@ def test_the_fine_tuning_example_is_a_valid_command(name):
     example = re.search(r"^fine-tune +python (.*(\n {10,}.*)*)", train.__doc__, re.MULTILINE)
     path, *words = shlex.split(example[1])
     assert path == f"{name}/train.py" and "--data" in words
-    assert (
-        import_module(f"{name}.options").parse(words).init == words[words.index("--init") + 1]
-    )
+    assert import_module(f"{name}.options").parse(words).init == words[words.index("--init") + 1]
 
 
 @pytest.mark.rule

@@ -39,6 +39,7 @@ SMALL = "--checkpoint small"
 MOGE = f"{SMALL} --num_tokens 16 --fov_x 60"
 STEREO = f"stereo/infer.py {{in}}/left {{in}}/right {SMALL} --iters 1 --scale 1"
 PI3 = f"{SMALL} --pixel_limit 1200"
+COLLAGE = "synth/collage/__main__.py"
 VIEW = "{data}/mvdiff/000/00000/rgb_000_front.png"
 # Commands that write into the folder {out}. {in} holds inputs with the names that {data} uses, too.
 FOLDERS = [
@@ -47,15 +48,15 @@ FOLDERS = [
     "lbm/tools/data.py convert {in}/clip {out} --frames 2 --stride 1",
     "lbm/tools/data.py prepare {data}/lbm/movi_f --out {out}",
     "lbm/tools/data.py pack {data}/lbm/movi_f {out}",
-    "lbm/tools/collage.py {out} --photos {in}/left --clips 1 --frames 2 --height 32 --width 32",
+    f"{COLLAGE} lbm {{out}} --photos {{in}}/left --clips 1 --frames 2 --height 32 --width 32",
     f"{STEREO} --format png --intrinsics {{in}}/K.txt --out {{out}}",
     f"{STEREO} --out {{other}} --labels {{out}}",
     "stereo/tools/data.py convert {data}/stereo/train {out}",
     "stereo/tools/data.py textures {out} --pairs 1",
     "stereo/tools/data.py pack {data}/stereo/train {out}",
-    "stereo/tools/collage.py {out} --photos {in}/left --pairs 1 --height 32 --width 64",
+    f"{COLLAGE} stereo {{out}} --photos {{in}}/left --pairs 1 --height 32 --width 64",
     f"stereo/eval.py --data {{data}}/stereo/train {SMALL} --iters 1 --limit 1 --no_check"
-    " --exclude {out}/.index.txt --exclude_above -1",
+    " --exclude {out}/.index.txt --exclude_above 0",
     f"moge/infer.py {{in}}/left {MOGE} --glb --out {{out}}",
     f"moge/infer.py {{in}}/left {MOGE} --out {{other}} --labels {{out}}",
     f"moge/infer.py {{in}}/0000.mp4 {MOGE} --out {{out}}",
@@ -82,7 +83,7 @@ FOLDERS = [
     f"mvdiff/eval.py --data {{data}}/mvdiff {SMALL} --steps 1 --limit 1 --guidance 1 --no_check"
     " --pictures 1 --picture_dir {out}",
 ]
-SLOW_FOLDERS = ["mvdiff/tools/make_tiny.py --data {data}/mvdiff --minutes 0.001 --out {out}"]
+SLOW_FOLDERS = ["synth/tiny_parts.py --data {data}/mvdiff --minutes 0.001 --out {out}"]
 # These have a rule of their own for {out}, and are only aimed at data
 TRAIN = "steps=1 max_steps=1 batch_size=1 workers=0 validate_every=0 vis_every=0 data.check=false"
 SETS = {"lbm": "lbm/movi_f", "stereo": "stereo/train", "moge": "moge", "pi3": "pi3"}
@@ -131,7 +132,8 @@ def in_ci(commands, but: str) -> list:
 
 def commands_of(script: str) -> list[str]:
     """The commands that a script's --help lists."""
-    words = ["-m", "synth"] if script == "synth/__main__.py" else [script]
+    package = script.removesuffix("/__main__.py")
+    words = [script] if package == script else ["-m", package.replace("/", ".")]
     listed = re.search(r"\{([\w,]+)\}\s+\.\.\.", runs.script(*words, "--help"))
     return listed[1].split(",") if listed else []
 
@@ -246,7 +248,7 @@ def recorded(folder: Path) -> set[str]:
 # Lists that a command adds to, and files with a fixed content or a name that nobody else uses
 SHARED = re.compile(
     r"\.(index|train|val)\.txt|scene\.json|tb/.*\.points|\.image_ids\.json"
-    r"|scheduler/scheduler_config\.json"  # make_tiny.py writes it only if it is missing
+    r"|scheduler/scheduler_config\.json"  # tiny_parts.py writes it only if it is missing
 )
 
 
@@ -285,7 +287,7 @@ def assert_kept(planted: dict[str, bytes], out: Path, output: str) -> None:
 
 @pytest.mark.expensive
 @pytest.mark.parametrize(
-    "command", in_ci(FOLDERS + SLOW_FOLDERS, "--pan|--pub|make_tiny"), ids=label
+    "command", in_ci(FOLDERS + SLOW_FOLDERS, "--pan|--pub|tiny_parts"), ids=label
 )
 def test_a_command_replaces_its_own_files_only(command, start, tmp_path, monkeypatch):
     monkeypatch.setattr(Outputs, "release", lambda *_: None)  # as if `pack` was interrupted
@@ -367,7 +369,7 @@ ONE_MODE = without(FOLDERS, "--panorama|--published|^(moge|pi3).*mp4")
     ids=label,
 )
 def test_data_of_its_own_system_stay(command, start, home, tmp_path):
-    system = command.partition("/")[0]
+    system = command.removeprefix(f"{COLLAGE} ").replace(" ", "/").partition("/")[0]
     layouts = [*home.glob(f"layouts/{system}*"), *home.glob("layouts/pi3-*")]
     if "eval.py" not in command:
         aim_at(sorted(set(layouts)), command, start, tmp_path)
@@ -512,7 +514,7 @@ def test_a_rerun_that_fails_leaves_the_earlier_files(command, start, home, tmp_p
     # The last image of each folder, and then all inputs
     last = {path.parent: path for path in sorted(images)}.values()
     for damaged in (last, [*images, tmp_path / "in/0000.mp4"]):
-        if "collage.py" in command and damaged is last:  # it succeeds with any other image
+        if COLLAGE in command and damaged is last:  # it succeeds with any other image
             continue
         for path in damaged:
             path.write_bytes(b"damaged")

@@ -1,11 +1,13 @@
-"""Given only a run and its held-out data, eval.py gives the figure of the run's table."""
+"""Given only a run and its held-out data, eval.py gives the figure of the run's table, and its JSON
+says what was scored.
+"""
 
 import json
 import re
+from pathlib import Path
 from typing import NamedTuple
 
 import pytest
-from repetitions import long_only
 from runs import script
 from test_pi3_own import walk, write_sequence
 
@@ -60,13 +62,24 @@ CASES = {
 }
 SHORT = "init=small data.replay=0 data.check=false val.keep=off val.first=false batch_size=1"
 SHORT += " max_steps=2 validate_every=1 workers=0"
+AVERAGING = ("stereo", "moge", "mvdiff")  # their recipes keep a moving average of the weights
 
 
-@pytest.mark.expensive
-@pytest.mark.parametrize("system", ["lbm", "moge", *long_only("pi3", "stereo", "mvdiff")])
-def test_eval_gives_the_best_column(system, tmp_path):
+class Scored(NamedTuple):
+    system: str
+    run: Path
+    held_out: list[str]  # eval.py's options
+    trained: str  # the output of train.py
+    evaluated: str  # and that of eval.py
+    content: dict  # of its JSON
+
+
+@pytest.fixture(scope="module", params=CASES)
+def scored(request, tmp_path_factory) -> Scored:
+    system = request.param
+    folder = tmp_path_factory.mktemp(system)
     case = CASES[system]
-    data, run, scores = tmp_path / "data", tmp_path / "run", tmp_path / "scores.json"
+    data, run, scores = folder / "data", folder / "run", folder / "scores.json"
     if case.synth:
         script("-m", "synth", system, data, *case.synth.split(), "--workers", 1)
     else:
@@ -77,17 +90,44 @@ def test_eval_gives_the_best_column(system, tmp_path):
         f"{system}/configs/own.yaml",
         *f"{SHORT} {case.train.format(data)}".split(),
     ]
-    output = script(f"{system}/train.py", *words, f"workspace={run}")
-    assert re.search(r"^ +step \d\b", output, re.M)
-    best = re.search(rf"^{case.row} \(\S+\) ↓ +([\d.]+)", output, re.M)[1]
-    rows = re.findall(r"^(.* \(\S+\) [↓↑]) ", output, re.M)
-
+    trained = script(f"{system}/train.py", *words, f"workspace={run}")
     held_out = case.held_out.format(data).split()
-    output = script(f"{system}/eval.py", "--checkpoint", run, *held_out, "--out", scores)
-    assert output.count("settings: ") == 1
-    leading = re.findall(r"^(.* \(\S+\) [↓↑]) ", output, re.M)
+    evaluated = script(f"{system}/eval.py", "--checkpoint", run, *held_out, "--out", scores)
+    return Scored(system, run, held_out, trained, evaluated, json.loads(scores.read_text()))
+
+
+@pytest.mark.expensive
+def test_eval_gives_the_best_column(scored):
+    case = CASES[scored.system]
+    assert re.search(r"^ +step \d\b", scored.trained, re.M)
+    best = re.search(rf"^{case.row} \(\S+\) ↓ +([\d.]+)", scored.trained, re.M)[1]
+    rows = re.findall(r"^(.* \(\S+\) [↓↑]) ", scored.trained, re.M)
+
+    assert scored.evaluated.count("settings: ") == 1
+    leading = re.findall(r"^(.* \(\S+\) [↓↑]) ", scored.evaluated, re.M)
     assert leading[: len(rows)] == rows and len(set(leading)) == len(leading)
-    figure = json.loads(scores.read_text())
+    figure = scored.content
     for key in case.keys:
         figure = figure[key]
     assert case.factor * figure == pytest.approx(float(best), rel=1e-3)  # the table has 4 digits
+
+
+@pytest.mark.expensive
+def test_the_json_says_what_was_scored(scored, tmp_path):
+    """A run stands for its best weights, and RUN:STEP for a checkpoint."""
+    system, run, held_out = scored[:3]
+    out = tmp_path / "last.json"
+    script(f"{system}/eval.py", "--checkpoint", f"{run}:2", *held_out, "--limit", 1, "--out", out)
+    averaged = system in AVERAGING
+    best = int(re.search(r"^ +step (\d)\b", scored.trained, re.M)[1])
+    last = "00000002_ema.pt" if averaged else "00000002.pt"
+    for content, name, file, step, limit in (
+        (scored.content, str(run), "best.pt", best, None),
+        (json.loads(out.read_text()), f"{run}:2", last, 2, 1),
+    ):
+        assert content["weights"] == str(run / "checkpoint" / file)
+        assert content["step"] == step and content["averaged"] is averaged
+        assert content["data"] == held_out[1]
+        assert content["options"]["checkpoint"] == name and content["options"]["limit"] == limit
+        for option, value in zip(held_out[::2], held_out[1::2], strict=True):
+            assert str(content["options"][option.removeprefix("--")]) == value

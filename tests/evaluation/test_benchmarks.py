@@ -137,7 +137,9 @@ def test_typed_options_count_and_are_reported(tmp_path, evaluate):
     assert "TAP-Vid DAVIS: 1 of 30 videos" in screen and content["small"]["refined"] is True
 
 
-@pytest.mark.parametrize("words, refined", [([], True), (["--benchmark", "davis"], False)])
+@pytest.mark.parametrize(
+    "words, refined", [([], True), (["--benchmark", "davis", "--checkpoint", "base"], False)]
+)
 def test_lbm_says_whether_base_was_refined(words, refined, tmp_path, monkeypatch):
     write_tapvid(tmp_path / "tapvid_davis.pkl")
     monkeypatch.setattr(lbm, "tracker", lambda *arguments: lbm.baselines.still)
@@ -337,9 +339,10 @@ def test_moge_views_are_those_of_the_published_config(ten_sets):
     published = config.read(ROOT / "moge/configs/eval.json")
     assert [entry["name"] for entry in sets] == list(published)
     for entry in sets:
-        expected = moge.KEYS | published[entry["name"]]
+        expected = moge_validation.KEYS | published[entry["name"]]
         expected |= {"negative_depth_passes": True, "center_augmentation": 0}
-        assert all(entry[key] == expected[key] for key in moge.KEYS if key not in ("name", "path"))
+        keys = moge_validation.KEYS.keys() - {"name", "path"}
+        assert all(entry[key] == expected[key] for key in keys)
     assert moge_validation.read_sample(sets[3], "scene/0")["image"].shape == (480, 640, 3)
 
 
@@ -359,7 +362,9 @@ def test_moge_counts_sets_and_images(tmp_path, evaluate, monkeypatch):
     write_moge(tmp_path / "GSO", count=3)
     (tmp_path / "GSO/scene/1/depth.png").unlink()
     (tmp_path / "GSO/scene/2/image.jpg").write_bytes(b"cut")
-    content, _ = evaluate(moge, "moge1", tmp_path, *SMALL)
+    with pytest.raises(ValueError, match=r"GSO/scene/2/image\.jpg"):
+        evaluate(moge, "moge1", tmp_path, *SMALL)
+    content = json.loads((tmp_path / "scores.json").read_text())
     assert content["benchmark"]["deviations"][2:] == [
         "incomplete download: 2 of 8 data sets (no NYUv2, KITTI, ETH3D, Sintel, DDAD, DIODE)",
         "incomplete download: 2 of 100 images of iBims-1",

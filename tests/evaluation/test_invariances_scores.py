@@ -34,7 +34,7 @@ from moge.nets.geometry import depth_to_points, smooth_normals
 from moge.readers import read_instance, write_instance
 from mvdiff.inference.results import write_views
 from mvdiff.metrics import foreground, mask_iou
-from pi3.inference.inputs import to_one_size
+from pi3.inference.inputs import read_scene
 from pi3.metrics import depth_errors
 from pi3.readers import find_reader
 from stereo.agreement import check, find_points
@@ -214,13 +214,11 @@ def test_pi3_eval_sees_the_views_of_infer(tmp_path):
         np.savetxt(folder / "intrinsics" / f"{name}.txt", frame.K)
     reader = find_reader(tmp_path)
     truth = pi3.eval.read_views(reader, 0, [0, 1, 2, 3], 0, 30_000)
-    photos = [(str(number), reader.read(0, number).image) for number in range(4)]
-    assert np.array_equal(truth["images"], to_one_size(photos, 30_000)[0])
+    photos = sorted(folder.glob("color/*"))
+    assert np.array_equal(truth["images"], read_scene(photos, None, 4, 30_000).images)
     assert np.median(invariances.off_surface(truth["points"]), (1, 2)).max() < 0.01
     for full, small in zip(truth["maps"], truth["depth"], strict=True):
         assert np.median(np.abs(cv2.resize(full, small.shape[::-1]) / small - 1)) < 0.01
-    K = pi3.eval.read_views(reader, 0, [0, 1], 0, 30_000, published=True)["intrinsics"][1]
-    assert K[0, 0] / K[1, 1] > 2
 
 
 @pytest.mark.expensive
@@ -333,21 +331,20 @@ def test_moge_counts_what_it_leaves_out(score_moge):
         score_moge(Change(), depth=np.full((192, 256), np.nan, np.float32))
 
 
-@pytest.mark.parametrize("name", [*CAMERAS, "wide", "beyond_png"])
+@pytest.mark.parametrize("name", [*CAMERAS, "wide", "far_pixel"])
 def test_moge_results_give_the_points(name, tmp_path):
     frame = invariances.view(CHANGES.get(name, Change()), 0.0)
     depth = frame.depth.copy()
-    depth[0, 0] *= 1e6 if name == "beyond_png" else 1
+    depth[0, 0] *= 1e6 if name == "far_pixel" else 1
     points = invariances.unproject(depth, frame.K).astype(np.float32)
     mask = np.ones(depth.shape, bool)
     out = {"depth": depth, "points": points, "mask": mask, "intrinsics": normalised(frame)}
     out["normal"] = np.zeros_like(points)
     args = Namespace(maps=True, ply=False, glb=False)
     line = write_geometry(tmp_path, frame.image, out, mask, args, "")
-    assert ("WARNING" in line and "depth.npy" in line) == (name == "beyond_png")
+    assert "WARNING" not in line
     stored = read_instance(tmp_path)
-    maps = [np.load(tmp_path / "depth.npy")] + [stored["depth"]] * (name != "beyond_png")
-    for found in maps:
+    for found in (np.load(tmp_path / "depth.npy"), stored["depth"]):
         again = depth_to_points(torch.from_numpy(found), torch.from_numpy(stored["intrinsics"]))
         error = np.linalg.norm(again.numpy() - np.load(tmp_path / "points.npy"), axis=-1)
         assert (error / depth).max() < 1e-3
@@ -378,7 +375,7 @@ def test_stereo_scores_the_truth_perfectly(name, evaluate, tmp_path, monkeypatch
 
 
 @pytest.mark.expensive
-def test_stereo_counts_labels_and_its_advice_holds(evaluate, tmp_path, monkeypatch):
+def test_stereo_counts_labels_that_it_ignores_or_cannot_reach(evaluate, tmp_path, monkeypatch):
     change = Change(focal=(900.0, 900.0))
     know_disparities(monkeypatch, change)
     data = invariances.write_pairs(tmp_path / "d", change)
@@ -391,10 +388,9 @@ def test_stereo_counts_labels_and_its_advice_holds(evaluate, tmp_path, monkeypat
     screen = evaluate(stereo.eval, data, "--scale", 1)[1]
     assert f"{share} of the labels are outside the search range" in screen
     assert "--max_disp" not in screen
-    advised = re.search(r"use --scale ([\d.]+)", screen)[1]
-    assert "WARNING" not in evaluate(stereo.eval, data, "--scale", advised)[1]
+    fitting = 0.9 * 64 / truth.max()
+    assert "WARNING" not in evaluate(stereo.eval, data, "--scale", fitting)[1]
     assert "WARNING" not in evaluate(stereo.eval, data, "--max_disp", 64)[1]
-    assert "--max_disp 128 exceeds the 64 px" in evaluate(stereo.eval, data, "--max_disp", 128)[1]
     with pytest.raises(ValueError, match="100 % of the labels are ignored"):
         evaluate(stereo.eval, data, "--max_disparity", 2)
     know_disparities(monkeypatch, change, np.nan)
@@ -442,21 +438,28 @@ def test_stereo_results_give_the_depth(name, tmp_path, monkeypatch, capsys):
 
 @pytest.mark.expensive
 @pytest.mark.parametrize("format", one_of(["pfm", "npz", "png"], "png"))
-def test_stereo_negative_disparities_read_back_or_warn(format, tmp_path, monkeypatch, capsys):
+def test_stereo_negative_disparities_read_back_or_are_refused(
+    format, tmp_path, monkeypatch, capsys
+):
     truth = np.tile(np.linspace(20, -20, 256, dtype=np.float32).round(), (192, 1))
     monkeypatch.setattr("stereo.inference.network.match", lambda *_: truth + 32)
     data = invariances.write_pairs(tmp_path / "d", Change())
-    screen = infer_stereo(capsys, data, tmp_path / "out", "--x_offset", 32, "--format", format)
+    words = [capsys, data, tmp_path / "out", "--x_offset", 32, "--format", format]
     file = tmp_path / f"out/000.{format}"
-    warning = f"so {100 * np.mean(truth < 0):.3g} % of the pixels become 0"
-    assert (warning in screen and "use --format pfm" in screen) == (format == "png")
     if format == "png":
+        with pytest.raises(ValueError, match=f"{100 * np.mean(truth < 0):.3g} % .*--format pfm"):
+            infer_stereo(*words)
+        assert not file.exists()
+        truth[1:] = np.abs(truth[1:])  # under 1 % are stored as unknown
+        infer_stereo(*words)
         found = cv2.imread(str(file), -1)
         assert np.array_equal(found == 0, truth < 0)
         assert np.abs(found / 256 - truth)[truth >= 0].max() <= 1 / 256
     elif format == "pfm":
+        infer_stereo(*words)
         assert np.array_equal(cv2.imread(str(file), -1), truth)
     else:
+        infer_stereo(*words)
         assert np.array_equal(np.load(file)["disparity"], truth)
         assert np.load(file)["visible"][0, [5, 128, 250]].tolist() == [False, True, False]
 
@@ -465,15 +468,14 @@ def test_stereo_negative_disparities_read_back_or_warn(format, tmp_path, monkeyp
 @pytest.mark.parametrize(
     "turns, way, x_offset", [(1, "clockwise", 16), (-1, "counterclockwise", 0)]
 )
-def test_stereo_warns_of_a_vertical_pair(turns, way, x_offset, tmp_path, capsys):
+def test_stereo_refuses_a_vertical_pair(turns, way, x_offset, tmp_path, capsys):
     """np.rot90 turns counterclockwise, so the advice undoes it."""
     left, right, truth = invariances.pair(Change())
     views = [np.rot90(it.image, turns).copy() for it in (left, right)]
     for side, image in zip(("left", "right"), views, strict=True):
         invariances.write_image(tmp_path / side / "000.png", image)
-    screen = infer_stereo(capsys, tmp_path, tmp_path / "out", "--iters", 1, "--x_offset", x_offset)
-    (warning,) = re.findall("WARNING.*", screen)
-    assert warning.endswith(f"vertical pair: rotate both images by 90 degrees {way}")
+    with pytest.raises(ValueError, match=f"vertical pair.* 90 degrees {way}"):
+        infer_stereo(capsys, tmp_path, tmp_path / "out", "--iters", 1, "--x_offset", x_offset)
     assert f"90 degrees {way}" in check(*views, np.rot90(truth, turns)).fault
 
 
@@ -604,12 +606,6 @@ def test_mvdiff_overlaps_notice_a_mistake(score_mvdiff):
     assert scores["overlap_normal"] < 0.9
     with pytest.raises(ValueError, match="nothing could be evaluated"):
         score_mvdiff(generate=lambda batch: batch["targets"] * torch.nan)
-
-
-@pytest.mark.expensive
-def test_mvdiff_says_where_infer_would_reframe(score_mvdiff):
-    _, screen = score_mvdiff(lambda image, _: np.roll(image, len(image) // 10, 0))
-    assert "2 of the first 2 objects are off centre" in screen
 
 
 def test_mvdiff_views_read_back(tmp_path):

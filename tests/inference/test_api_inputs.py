@@ -36,10 +36,9 @@ def track(change) -> torch.Tensor:
 
 
 @pytest.mark.parametrize("mean, spread", [(0, 255), (127.5, 127.5), (115, 58), (0, 1 / 257)])
-def test_a_normalised_clip_is_warned_of(mean, spread):
-    with pytest.warns(UserWarning, match="255") as caught:
+def test_a_normalised_clip_is_refused(mean, spread):
+    with pytest.raises(ValueError, match="255"):
         track(lambda video: (video.float() - mean) / spread)
-    assert caught[0].filename == __file__
 
 
 CLIPS = {
@@ -80,8 +79,8 @@ def test_a_condition_of_the_wrong_shape_is_named(name, value):
         points(**{name: value})
 
 
-def test_normalised_intrinsics_are_warned_of():
-    with pytest.warns(UserWarning, match=r"intrinsics\[1\]"):
+def test_normalised_intrinsics_are_refused():
+    with pytest.raises(ValueError, match=r"intrinsics\[1\]"):
         points(intrinsics=[K, np.diag([1 / 64, 1 / 48, 1]) @ K, None])
 
 
@@ -128,8 +127,8 @@ def depth(fov_x) -> np.ndarray:
 
 
 @pytest.mark.parametrize("fov_x", [0.7, np.float32(1.4), torch.tensor([3.0])], ids=str)
-def test_a_field_of_view_in_radians_is_warned_of(fov_x):
-    with pytest.warns(UserWarning, match="fov_x.*degrees"):
+def test_a_field_of_view_in_radians_is_refused(fov_x):
+    with pytest.raises(ValueError, match="fov_x.*degrees"):
         depth(fov_x)
 
 

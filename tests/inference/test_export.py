@@ -381,7 +381,7 @@ def test_pi3_crops_images_to_a_file_of_fixed_size(width, tmp_path, monkeypatch, 
     words = "a.png b.png --onnx pi3.onnx --out scene --colmap --refine --pixel_limit 900".split()
     assert call(module("pi3.infer").main, *words) == 0
     output = capsys.readouterr().out
-    assert ("2 images cropped" in output) == (width == 160) and "the size is fixed" in output
+    assert ("2 images cropped" in output) == (width == 160) and "at 56x42" in output
     camera = module("pycolmap").Reconstruction("scene/colmap/sparse/0").cameras[1]
     found = [camera.width, camera.height, camera.focal_length_x, camera.focal_length_y]
     assert found == pytest.approx([width, 90, 150, 150])
@@ -458,7 +458,7 @@ def test_lbm(way, tmp_path, monkeypatch):
     shape = LBM | {"spatial_penalty": 20.0}
     network = module("lbm.model").LBM(**shape).eval()
     save(network, shape, "model.pt")
-    make_video("clip.mp4", [np.roll(picture(48, 80), 2 * t, 1) for t in range(9)])
+    make_video("clip.mp4", [np.roll(picture(160, 208), 2 * t, 1) for t in range(9)])
     (tmp_path / "points.csv").write_text("0, 10, 20\n3, 50.5, 30\n3, 70, 8\n")
     small = "--points points.csv"
     run_commands("lbm", export="--vis_threshold 0.4 --memory_size 4", infer=small)

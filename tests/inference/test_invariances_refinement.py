@@ -109,32 +109,19 @@ def test_refinement_returns_an_exact_prediction(name):
     assert point_error(found, truth) < 0.015
     assert rotation_error(found, truth) < 0.3
     np.testing.assert_allclose(found["intrinsics"], K, rtol=0.015)
-    assert ["--focal_per_view" in line for line in said] == [True] * (name == "zoom")
+    assert not said
 
 
 @pytest.mark.expensive
-def test_a_zoom_that_the_network_misses_is_reported_and_found_with_a_focal_length_per_view():
+def test_a_zoom_that_the_network_misses_is_found_with_a_focal_length_per_view():
     frames = film("zoom")
     images = [frame.image for frame in frames]
     truth, K = exact(frames)
     out = rough(truth, K[[0] * VIEWS])
     said = []
-    refine(images, out, warn=said.append)
-    assert len(said) == 1 and "--focal_per_view" in said[0]
     found = refine(images, out, range(VIEWS), warn=said.append)
-    assert len(said) == 1
+    assert not said
     np.testing.assert_allclose(found["intrinsics"], K, rtol=0.04)
-
-
-@pytest.mark.expensive
-def test_a_stretch_that_the_network_misses_is_reported():
-    frames = film("fx_not_fy")
-    truth, K = exact(frames)
-    focal = K[0, 0, 0]
-    said = []
-    out = rough(truth, plain(K, truth["points"].shape, focal, focal))
-    refine([frame.image for frame in frames], out, warn=said.append)
-    assert len(said) == 1 and "stretched" in said[0] and "--conditions" in said[0]
 
 
 @pytest.mark.expensive
@@ -147,10 +134,8 @@ def test_wrong_focal_lengths_for_a_portrait_are_not_believed(has_true_poses):
     out = rough(truth, wrong)
     if has_true_poses:
         out = output(truth["local_points"][..., 2], wrong, truth["camera_poses"])
-    said = []
-    found = refine([frame.image for frame in frames], out, warn=said.append)
+    found = refine([frame.image for frame in frames], out)
     np.testing.assert_allclose(found["intrinsics"], K, rtol=0.05)
-    assert len(said) == 1 and "very different fx and fy" in said[0]
 
 
 @pytest.mark.expensive
@@ -216,17 +201,11 @@ def scored(folder, monkeypatch, name: str, out: dict, **options) -> dict[str, np
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize(
-    "name, fault",
-    one_of([("fx_not_fy", "fx and fy"), ("off_centre", "off centre")], ("fx_not_fy", "fx and fy")),
-)
-def test_eval_reports_intrinsics_that_are_not_kept(name, fault, tmp_path, monkeypatch, capsys):
+@pytest.mark.parametrize("name", one_of(["fx_not_fy", "off_centre"], "fx_not_fy"))
+def test_eval_keeps_the_intrinsics_of_conditions(name, tmp_path, monkeypatch, capsys):
     truth, K = exact(film(name))
     out = rough(truth, plain(K, truth["points"].shape, 100, 100))
-    scored(tmp_path / "a", monkeypatch, name, out)
-    said = capsys.readouterr().out
-    assert fault in said and "--conditions rays" in said
-    found = scored(tmp_path / "b", monkeypatch, name, out, conditions=["rays"])
+    found = scored(tmp_path, monkeypatch, name, out, conditions=["rays"])
     np.testing.assert_allclose(found["intrinsics"], K, rtol=1e-5)
     assert "WARNING" not in capsys.readouterr().out
 
@@ -298,7 +277,7 @@ def test_result_files_give_the_exact_points(name, tmp_path, monkeypatch, capsys)
     found, cameras = check_results(tmp_path, frames, 1e-4)
     np.testing.assert_allclose(found["points"], truth["points"], atol=1e-4 * truth["points"].max())
     assert cameras == {"zoom": VIEWS, "mixed": 2}.get(name, 1)
-    assert "differs from the predicted points" not in capsys.readouterr().out
+    assert "points.ply has the exact points" not in capsys.readouterr().out
 
 
 @pytest.mark.expensive
@@ -318,8 +297,7 @@ def test_the_option_for_a_zoom_reaches_all_files(tmp_path, monkeypatch, capsys):
     out = rough(truth, K[[0] * VIEWS])
     write_results(tmp_path, monkeypatch, frames, out, "--refine", "--focal_per_view")
     assert check_results(tmp_path, frames, 0.04)[1] == VIEWS
-    said = capsys.readouterr().out
-    assert "WARNING" not in said and "--focal_per_view has no effect" not in said
+    assert "WARNING" not in capsys.readouterr().out
 
 
 @pytest.mark.expensive
@@ -338,13 +316,12 @@ def test_result_files_keep_known_intrinsics(option, tmp_path, monkeypatch):
 def test_points_that_fit_no_pinhole_camera_are_reported(tmp_path):
     """`small` was not trained on portraits."""
     invariances.write_image(tmp_path / "a.png", film("portrait")[0].image)
-    words = [tmp_path / "a.png", "--checkpoint", "small", "--focal_per_view", "--out", tmp_path]
+    words = [tmp_path / "a.png", "--checkpoint", "small", "--out", tmp_path]
     said = script("pi3/infer.py", *words)
     assert (
         "WARNING: unprojected depth from cameras.npz" in said
         and "points.ply has the exact points" in said
     )
-    assert "--focal_per_view has no effect" in said
 
 
 # ------------------------------------------------------------------------------ lbm and stereo

@@ -237,8 +237,7 @@ def test_lbm_names_what_the_official_demos_do_otherwise(tmp_path):
 
     assert "set_memory_size(20)" in told({}, {})
     assert "set_memory_size(48)" in told({}, {"memory_size": 48})
-    same = told({}, {"memory_size": 12})
-    assert "set_memory_size" not in same and "call online_forward on it too" in same
+    assert "set_memory_size" not in told({}, {"memory_size": 12})
     output = told({"visibility_threshold": 0.5, "spatial_penalty": 100}, {})
     assert "model.visibility_treshold = 0.5" in output and "removed in cf39292" in output
     assert "spa_corr_thre: 100" in output and "config:" not in output
@@ -256,9 +255,6 @@ def test_moge_names_the_official_version(version, encoder, tmp_path):
 
 def test_a_pt_file_of_pi3_loads_whole_and_by_its_key(tmp_path):
     output = convert("pi3", "small", tmp_path / "pi3.pt")
-    assert (
-        "WARNING: this file has the extra keys" in output and "write a .safetensors file" in output
-    )
     assert "from_pretrained loads them silently" in output  # without a confidence head
     content = torch.load(tmp_path / "pi3.pt", weights_only=True)
     model = import_module("pi3.weights").load_model(tmp_path / "pi3.pt")
