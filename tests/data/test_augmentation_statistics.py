@@ -694,7 +694,7 @@ def moge_images(watch, file: str, *words: str, fov: float = 60):
         "intrinsics": np.array([[focal, 0, 0.5], [0, focal, 0.5], [0, 0, 1]]),
     }
     instances = SimpleNamespace(name="images", where=str, read=lambda name: instance)
-    instances.names = lambda index: list("01234567")
+    instances.training_names = lambda index: list("01234567")
     watch.replace(moge_dataset, "open_instances", lambda *args, **options: instances)
     for name in ("warp_image", "warp_depth", "jitter"):
         watch.on(moge_augment, name, unchanged)

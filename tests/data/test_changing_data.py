@@ -36,7 +36,7 @@ from common.files import disk, storage
 from common.files.outputs import InTheWay, Outputs
 from common.tools.convert import Sources
 from lbm.dataset import clips_of
-from lbm.readers import elements, find_files, load_pickle
+from lbm.readers import find_files, load_pickle, open_videos
 from moge.readers import read_instance
 from stereo.readers import read_truth, read_views
 
@@ -137,8 +137,11 @@ def read_pairs(opened):
 
 def read_videos(opened):
     if opened.source is None:
-        videos = [video for _, video in elements(find_files(*opened.names.args), sort=True)]
-        found = [(it["video"], it["points"][0, 0, 0] * SHAPE[1]) for it in videos]
+        found = []
+        for path in find_files(*opened.names.args):
+            with open_videos(path) as stored:
+                videos = [stored[name] for name in sorted(stored)]
+                found += [(list(it["video"]), it["points"][0, 0, 0] * SHAPE[1]) for it in videos]
     else:
         clips = map(clips_of(opened.source).open, opened.source.names)
         found = [(clip.frames(0, 2), clip.coords[0, 0, 0]) for clip in clips]
@@ -357,7 +360,7 @@ class Project:
             workspace = SimpleNamespace(cfg=cfg, log=log, **resumed)
             if self.system == "mvdiff":
                 frozen = SimpleNamespace(image_encoder=SimpleNamespace(image_size=16))
-                sets, _ = open_sets(workspace, frozen)
+                sets, _ = open_sets(workspace, frozen, {})
             else:
                 sets = open_sets(workspace)
             sets.track_training(folder, folder)()

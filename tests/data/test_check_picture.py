@@ -7,8 +7,7 @@ from runs import script
 
 from common.draw import Sheet, captioned, colorize, named
 from pi3 import draw
-from stereo.names import shown_name
-from stereo.readers import list_pairs
+from stereo.readers import list_pairs, shown_name
 
 
 @pytest.fixture

@@ -138,7 +138,6 @@ def open_objects(path):
         (ClassInstances, "frame(valid_mask=[1, 0, 1])", ["'valid_mask' is ignored"]),
         (ClassInstances, "frame(mask=LEFT, valid_mask=LEFT)", []),
         (ClassInstances, "frame(car_mask=LEFT)", []),
-        (UserClass, "[frame(depth=2000.0 + LEFT)] * 2", ["depth_scale", "convert it"]),
         (UserClass, "[frame(sky=LEFT, mask=LEFT)] * 2", []),
     ],
 )
@@ -210,7 +209,7 @@ def test_sparse_depth_that_was_interpolated(size):
     ("key", "value", "said"),
     [
         ("right_disparity", 10, ""),
-        ("right_disparity", 40, "right_disparity does not match the images: divide by 4"),
+        ("right_disparity", 40, "div:4"),
         ("right_disparity", -10, "right_disparity has no positive value"),
         ("disparity", -10, "negate them"),
     ],

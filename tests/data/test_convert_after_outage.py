@@ -59,7 +59,7 @@ def split_of(project) -> dict[str, list[str]]:  # noqa: F811
 @pytest.mark.expensive
 @pytest.mark.parametrize("system", one_of(ALL, "pi3"))
 def test_frames_after_a_damaged_one_are_fetched(project):  # noqa: F811
-    project.add("a", "b", count=5)
+    project.add("a", "b", count=4 if project.system == "mvdiff" else 5)
     min((project.source / "a").rglob("0001.png")).write_bytes(b"")
     names = lambda: (str(it.relative_to(project.out)) for it in project.out.rglob("*.*"))
     samples = lambda: {it: True for it in names() if not it.startswith(".")}

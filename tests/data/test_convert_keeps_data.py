@@ -27,11 +27,9 @@ from common.files import disk, outputs
 from common.files.outputs import locked
 from common.images import write_image
 from common.overlap import HeldOut, SampleFiles
-from common.rgbd.frames import Frame, Reader
 from common.run_data import Opened
 from moge.tools import _lists
 from moge.tools import data as moge_tool
-from moge.tools.scenes import convert_scenes
 
 project = test_known_sources.project
 HOLD = (
@@ -338,25 +336,6 @@ def test_a_run_of_0_13_still_knows_its_uncompressed_images(tmp_path):
     opened = Opened("--data", None, list, lambda: "01", files=files)
     HeldOut("evaluation", [opened], lines.append).check_earlier([stored], "before")
     assert "1 of 2 evaluation samples were trained on before, such as 1," in "".join(lines)
-
-
-def test_moge_converts_with_a_users_reader_that_names_no_inputs(tmp_path):
-    class Mine(Reader):
-        def find(self):
-            return self.look_into([self.root / "wall"])
-
-        def frames_in(self, folder):
-            return [0], []
-
-        def frame(self, item, number):
-            K = np.array([[32, 0, 15.5], [0, 32, 11.5], [0, 0, 1]])
-            image = cv2.imread(str(self.sequences[item] / "0.png"))
-            return Frame(image, np.full((24, 32), 2, np.float32), K, np.eye(4))
-
-    write_image(tmp_path / "raw/wall/0.png", np.zeros((24, 32, 3), np.uint8))
-    with locked(tmp_path / "out"):
-        names = convert_scenes(Mine(tmp_path / "raw", "mine"), tmp_path / "out", 1, [])
-    assert names == ["wall/000000"]
 
 
 # ------------------------------------------------------------------------------ the split

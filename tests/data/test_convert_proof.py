@@ -127,6 +127,51 @@ def test_a_frame_that_training_refuses_does_not_stop_the_others(tmp_path, monkey
 # ------------------------------------------------------------------------------ moge and pi3
 
 
+MILLIMETRES = np.uint16((DEPTH * 1000).round())
+METRES = MILLIMETRES / np.float32(1000)
+IS_SKY = np.indices(DEPTH.shape)[0] < 10
+CAMERA = {"fx": 55, "fy": 55, "cx": 31.5, "cy": 23.5}
+DOUBLED = {"fx": 110, "fy": 110, "cx": 63.5, "cy": 47.5}
+# The depth files, changes to camera.json, options; the metres, or what the refusal names
+FOLDERS = {
+    "millimetres": (MILLIMETRES, {}, "", METRES),
+    "metres": (METRES, {}, "", METRES),
+    "stated unit": (MILLIMETRES * 5, {"depth_scale": 5000}, "", METRES),
+    "replica": (np.uint16(METRES * 6553.5), {"scale": 6553.5}, "", METRES),
+    "option over file": (MILLIMETRES, {"depth_scale": 5000}, "--depth_scale 1000", METRES),
+    "float millimetres": (np.float32(MILLIMETRES), {}, "", "--depth_scale"),
+    "float millimetres, typed": (np.float32(MILLIMETRES), {}, "--depth_scale 1000", METRES),
+    "far plane": (np.where(IS_SKY, 1000, METRES), {}, "", np.where(IS_SKY, 0, METRES)),
+    "other aspect ratio": (MILLIMETRES[6:42], {}, "", "depth/000.npy"),
+    "other size": (MILLIMETRES, DOUBLED, "", "--camera_size 128 96"),
+    "other size, typed": (MILLIMETRES, DOUBLED, "--camera_size 128 96", METRES),
+}
+
+
+@pytest.mark.parametrize("case", FOLDERS)
+def test_moge_and_pi3_give_the_same_metres_or_the_same_refusal(case, tmp_path):
+    stored, camera, options, expected = FOLDERS[case]
+    source = sequence(tmp_path / "s", stored)
+    shutil.rmtree(source / "intrinsics")
+    (source / "camera.json").write_text(json.dumps(CAMERA | camera))
+
+    def convert(tool, out):
+        return call(tool.main, "convert", source, tmp_path / out, *options.split())
+
+    if isinstance(expected, str):
+        with pytest.raises(ValueError, match=expected) as of_moge:
+            convert(moge_tool, "moge")
+        with pytest.raises(ValueError, match=re.escape(str(of_moge.value))):
+            convert(pi3_tool, "pi3")
+    else:
+        assert convert(moge_tool, "moge") == convert(pi3_tool, "pi3") == 0
+        instance = moge_readers.read_instance(tmp_path / "moge/s/000")
+        reader = RGBDFolder(tmp_path / "pi3")
+        assert instance["metric"] and reader.in_metres(0)
+        np.testing.assert_allclose(np.nan_to_num(instance["depth"]), expected, rtol=1e-3)
+        np.testing.assert_allclose(reader.depth(reader.read(0, 0).depth), expected, rtol=1e-3)
+
+
 @pytest.mark.parametrize("stray", [1e-4, 1e-6, 1e-15])
 def test_one_value_near_zero_changes_no_other(stray, tmp_path):
     depth = DEPTH * 3
@@ -143,7 +188,7 @@ def test_one_value_near_zero_changes_no_other(stray, tmp_path):
 )
 def test_pi3_keeps_depth_of_any_size(unit, suffix, tmp_path):
     source = sequence(tmp_path / "s", change=SMALL._replace(unit=unit))
-    assert pi3_tool.convert(source, tmp_path / "out", 800, 1, None, {}) == []
+    assert pi3_tool.convert(source, tmp_path / "out", 800, 1, None, {"depth_scale": 1}) == []
     reader = RGBDFolder(tmp_path / "out")
     np.testing.assert_allclose(reader.depth(reader.read(0, 0).depth), DEPTH * unit, rtol=1e-3)
     assert (tmp_path / f"out/s/depth/000000.{suffix}").exists()
@@ -323,11 +368,14 @@ def video(folder, shown, place=5.0):
 @pytest.mark.expensive
 def test_clips_begin_where_points_appear(tmp_path, capsys):
     out = tmp_path / "out"
-    assert lbm_tool.convert(video(tmp_path / "a", np.arange(34) >= 2), out) == (["a_0002"], [])
+    clips, faults = lbm_tool.convert(video(tmp_path / "a", np.arange(34) >= 2), out)
+    assert clips == ["a_0002", "a_0010"] and not faults
     assert not load_tracks(out / "kubric/a_0002")[1].any()
-    assert "(25.0% in no clip, see --frames and --stride)" in capsys.readouterr().out
+    assert "100% of the labels in these clips were kept" in capsys.readouterr().out
+    lbm_tool.convert(video(tmp_path / "b", np.ones(72, bool)), tmp_path / "gaps", stride=48)
+    assert "(33.3% in no clip, see --frames and --stride)" in capsys.readouterr().out
     clips, _ = lbm_tool.convert(video(tmp_path / "a", np.arange(60) % 12 > 0), out)
-    assert clips == ["a_0001", "a_0013", "a_0025"] == list(list_sequences(out / "kubric"))
+    assert clips == ["a_0001", "a_0013", "a_0025", "a_0035"] == list(list_sequences(out / "kubric"))
     _, (fault,) = lbm_tool.convert(video(tmp_path / "a", np.ones(24, bool), place=500), out)
     assert "a: all visible points lie outside the images" in fault
     assert "WARNING: 100.0% of the labels were dropped (100.0% outside" in capsys.readouterr().out

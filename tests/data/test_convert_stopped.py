@@ -54,7 +54,7 @@ def test_a_fault_at_any_move_loses_no_sample_and_keeps_the_split(project, fault)
     project.add("a", "b", count=count)
     project.val_frames = count
     project.convert()
-    project.add("c", count=count + 1)
+    project.add("c", count=4 if project.system == "mvdiff" else 3)
     project.convert()
     first = shutil.copytree(project.out, project.out.with_name("first"))
     before, stored = shown(project), samples_in(project.out)

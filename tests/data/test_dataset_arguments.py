@@ -37,22 +37,27 @@ def foreign(value):
     return Foreign([foreign(item) for item in value]) if isinstance(value, list) else value
 
 
+def first(dataset) -> dict:
+    dataset.set_epoch(0)
+    return dataset[0]
+
+
 def samples(name, root, wrap) -> list[dict]:
     if name == "lbm":
-        return [KubricDataset(root / "movi_f", size=wrap([32, 32]), frames=2, points=4)[0]]
+        return [first(KubricDataset(root / "movi_f", size=wrap([32, 32]), frames=2, points=4))]
     if name == "stereo":
         options = wrap({"image_augmentation": ["jittering"], "without": ["y"]})
         sets = wrap([StereoSet(root / "train", **options)])
         dataset = StereoDataset(sets, labels=wrap(["stereo"]), image_sizes=wrap([[64, 32]]))
-        return [dataset[0], dataset.read(0)["name"]]
+        return [first(dataset), dataset.read(0)["name"]]
     if name == "moge":
         options = {"image_sizes": [[56, 42]], "fov_range_relative": [0.5, 1.0]}
         section = wrap(section_of(root, **options))
-        return [MoGeDataset(root, **wrap(options))[0], MoGeDataset(section)[0]]
+        return [first(MoGeDataset(root, **wrap(options))), first(MoGeDataset(section))]
     if name == "pi3":
         dataset = Mixture(wrap([find_reader(root)]), wrap([1.0]), views=2, size=wrap([42, 28]))
-        return [dataset[0], dataset.read((0, 2, 42, 28))["frames"]]
-    return [MultiViewDataset(root, wrap(list(list_objects(root))), resolution=32)[0]]
+        return [first(dataset), dataset.read((0, 2, 42, 28))["frames"]]
+    return [first(MultiViewDataset(root, wrap(list(list_objects(root))), resolution=32))]
 
 
 @pytest.mark.parametrize("name", NAMES)

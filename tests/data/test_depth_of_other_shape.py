@@ -182,13 +182,17 @@ SURFACE = {"pred_mask/moge2": np.ones((18, 32), bool)}
     [
         ("moge2", SURFACE),
         ("pred_mask/other", SURFACE),
-        ("pred_mask/moge2", {}),
         ("pred_mask/moge2", {"pred_mask/moge2": None}),  # the scene lists it, the frame does not
     ],
 )
-def test_a_named_mask_that_is_missing_gets_one_warning(name, maps, tmp_path, capsys):
-    (line,) = warnings_of(tmp_path, capsys, maps=maps, masks=[name])
-    assert f" {name}," in line
+def test_a_named_mask_that_is_missing_is_refused(name, maps, tmp_path):
+    with pytest.raises(ValueError, match=f"scene_meta.json: .* {name}"):
+        wai(tmp_path, plane((32, 18)), maps=maps, masks=[name])
+
+
+def test_a_set_without_the_mask_of_its_sky_gets_one_warning(tmp_path, capsys):
+    (line,) = warnings_of(tmp_path, capsys, maps={}, masks=["pred_mask/moge2"])
+    assert " pred_mask/moge2," in line
 
 
 @pytest.mark.parametrize("masks", [None, [], ["pred_mask"], ["pred_mask/moge2"]])

@@ -19,9 +19,9 @@ from common.tools import commands
 from lbm.prepared import first_images as first_frames
 from lbm.readers import list_sequences, load_frames, load_tracks
 from mvdiff import train
+from mvdiff.cache import first_images
 from mvdiff.dataset import MultiViewDataset, open_data
 from mvdiff.nets.camera import AZIMUTHS
-from mvdiff.sources import first_images
 from mvdiff.weights import load_frozen, weights_folders
 
 LBM, MVDIFF = "lbm/tools/data.py", "mvdiff/tools/data.py"
@@ -295,9 +295,8 @@ def test_latents_of_other_objects_are_refused_only_on_proof(home, monkeypatch):
     for place in (cache, home / "pack"):
         for root in (chairs, home / "prepared", home / "nowhere", None):
             assert list(open_cached(root, place).names) == ["a", "b"]
-        open_cached(home / "renamed", place)
-        for root in (lamps, namesakes):
-            with pytest.raises(ValueError, match="was made from different objects than"):
+        for root in (lamps, namesakes, home / "renamed"):
+            with pytest.raises(ValueError, match=root.name):
                 open_cached(root, place)
 
     (key,) = cache.iterdir()

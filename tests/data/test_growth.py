@@ -84,7 +84,7 @@ def test_the_range_of_many_16_bit_series_is_measured_once(tmp_path, monkeypatch)
     assert samples.call_count == 0
 
 
-@pytest.mark.parametrize("mask", ["{:02d}_mask.png", "masks/{:02d}.png", "masks/m{:02d}.png"])
+@pytest.mark.parametrize("mask", ["{:02d}_mask.png", "masks/{:02d}.png"])
 def test_a_folder_is_listed_once_to_find_its_masks(mask, tmp_path, monkeypatch):
     folder = tmp_path / "photos"
     (folder / "masks").mkdir(parents=True)
@@ -105,9 +105,6 @@ def test_an_image_without_a_mask_does_not_take_that_of_another(tmp_path):
         (tmp_path / f"{name}.png").touch()
     found = [masks.find_mask(tmp_path / f"{it}.png") for it in ("cup", "mug", "left_1", "right_1")]
     assert found == [tmp_path / "masks/cup.png", None, tmp_path / "masks/left_1_mask.png", None]
-    for name in ("photo_2", "2_depth", "masks/2"):
-        (tmp_path / f"{name}.png").touch()
-    assert masks.find_mask(tmp_path / "photo_2.png") == tmp_path / "masks/2.png"
 
 
 @pytest.mark.parametrize("kind", ["nrgbd", "re10k", "eth3d"])

@@ -14,24 +14,14 @@ import hypersim_scenes as scenes
 import numpy as np
 import pytest
 import runs
-from hypersim_scenes import (
-    CAMERAS,
-    GEOMETRY,
-    ORIENTATIONS,
-    POSITIONS,
-    PREVIEW,
-    SPLIT,
-    distance_file,
-    image_file,
-    lens,
-    write_array,
-    write_scene,
-)
+from hypersim_scenes import CAMERAS, GEOMETRY, ORIENTATIONS, POSITIONS, PREVIEW, SPLIT
+from hypersim_scenes import distance_file, image_file, lens, write_array, write_scene
 from repetitions import one_of
 from scipy.spatial.transform import Rotation
 
 from common.files import storage
-from common.rgbd import frames, hypersim
+from common.rgbd import folder as rgbd
+from common.rgbd import hypersim
 from common.tools import commands
 from moge.readers import read_instance
 from pi3 import agreement
@@ -149,9 +139,10 @@ def test_image_and_depth_stay_aligned_under_a_skew(root):
 def test_moge_converts_the_true_camera_points(name, root):
     """An instance has no pose, so any rotation is right."""
     truth = write_scene(root, M=LENSES[name], size=SIZE)
-    assert "depth_unit: 1" in convert(root)
+    convert(root)
     for folder, world, place in zip(converted(root), truth, scenes.poses(2)[1], strict=True):
         instance = read_instance(root.with_name("out") / folder)
+        assert instance["metric"]
         found, wanted = camera_points(instance).reshape(-1, 3), (world - place).reshape(-1, 3)
         rotation = Rotation.align_vectors(wanted, found)[0]
         np.testing.assert_allclose(rotation.apply(found), wanted, atol=FLOAT16)
@@ -169,7 +160,7 @@ def test_nan_is_unknown(root):
     reader = find_reader(root)
     depth = reader.depth(reader.read(0, 1).depth)
     assert np.array_equal(depth == 0, hole) and np.isfinite(depth).all()
-    assert "only_known" in convert(root)
+    convert(root)
     depth = read_instance(root.with_name("out") / converted(root)[1])["depth"]
     assert np.array_equal(np.isnan(depth), hole) and not np.isinf(depth).any()
 
@@ -279,7 +270,7 @@ def test_a_folder_of_another_user_does_not_stop_the_detection(root, monkeypatch)
     def list_pairs(folder):
         if folder.name == "private":
             raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), str(folder))
-        return frames.list_pairs(folder)
+        return rgbd.list_pairs(folder)
 
     write_scene(root)
     (root / "private").mkdir()

@@ -69,7 +69,7 @@ def module(system, name):
 
 def convert(system, change, source, out):
     options = {"lbm": ["--frames", FRAMES]}.get(system, [])
-    if system == "moge" and change.unit != 1:
+    if system in ("moge", "pi3") and change.unit != 1:
         options = ["--depth_scale", 1]  # as its message says, to confirm metres
     assert call(module(system, "tools.data").main, "convert", source, out, *options) == 0
 

@@ -30,7 +30,7 @@ SETS = {
     "pi3": (
         "",
         {"data.tartanair.test_root": "{copy}"},
-        "--kind tartanair --metrics pose --width 56",
+        "--kind tartanair --split train --metrics pose --width 56",
     ),
     "mvdiff": ("", {"val.root": "{copy}", "val.objects": 1}, "--steps 1 --guidance 1"),
 }

@@ -17,11 +17,11 @@ from common.files.frames import pair_with
 from common.images import write_image
 from common.rgbd.frames import Frame
 from moge import train as moge_train
-from moge.tools.folders import find_frames
+from moge.tools.sequences import find_frames
 from moge.training.loss_table import losses_for
 from pi3 import agreement
 from pi3.readers import open_reader
-from pi3.tools.data import write_frame
+from pi3.tools.data import _fitted, write_frame
 from stereo.calibration import read_camera
 
 
@@ -128,7 +128,8 @@ def test_close_depth_is_rounded_only_if_whole_millimetres_shrink(side, decimals,
         return 0.3 / (1 + 0.4 * u + 0.3 * v)
 
     image, depth = np.zeros((96, 128, 3), np.uint8), np.float32(plane(64).round(decimals))
-    write_frame(tmp_path, "0", Frame(image, depth, pinhole(99, 99, 63.5, 47.5), np.eye(4)), side)
+    frame = Frame(image, depth, pinhole(99, 99, 63.5, 47.5), np.eye(4))
+    write_frame(tmp_path, "0", _fitted("0", frame, side))
     stored = in_metres(read_stored(tmp_path / f"depth/0{suffix}"))
     assert np.abs(stored - plane(side)).mean() < 4e-4
 

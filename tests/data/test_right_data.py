@@ -329,9 +329,14 @@ def test_moge_names_and_excludes_a_bad_image(tmp_path):
 
 def test_moge_checks_its_own_sets_but_not_published_ones(tmp_path, capsys):
     root = write_moge(tmp_path / "set", walk()[:2])
-    for name in ("mine", *config.read(PUBLISHED)):
-        moge_eval.open_set({"path": root, "name": name, "depth_unit": 1000}, "--no_check")
-        assert ("depth_unit may be wrong" in capsys.readouterr().out) == (name == "mine")
+
+    def is_checked(**entry) -> bool:
+        moge_eval.open_set({"path": root, "depth_unit": 1000} | entry, "--no_check")
+        return "depth_unit may be wrong" in capsys.readouterr().out
+
+    assert is_checked(name="mine") and is_checked(name="KITTI")
+    for name, entry in config.read(PUBLISHED).items():
+        assert not is_checked(name=name, width=entry["width"], height=entry["height"])
 
 
 @repetition  # of test_moge_names_and_excludes_a_bad_image, with another system

@@ -32,19 +32,25 @@ def test_each_set_is_opened_once(name, tmp_path, tmp_path_factory, monkeypatch):
     roots = {
         key: shutil.copytree(other, tmp_path / key) for key in ("data.replay_from", "val.keep")
     }
-    list_samples = pkgutil.resolve_name(target)
     counts = Counter()
     compared = {}
 
-    def counting(*arguments, **options):
-        counts.update(map(str, [arguments[0].root] if name == "moge" else arguments))
-        return list_samples(*arguments, **options)
+    def count_calls(target):
+        list_samples = pkgutil.resolve_name(target)
+
+        def counting(*arguments, **options):
+            counts.update(map(str, [arguments[0].root] if name == "moge" else arguments))
+            return list_samples(*arguments, **options)
+
+        monkeypatch.setattr(target, counting)
 
     def as_on_two_ranks(sets):
         compared.update({it.option: it.names() for it in sets.opened})
         return {}
 
-    monkeypatch.setattr(target, counting)
+    count_calls(target)
+    if name == "moge":
+        count_calls("moge.user_data.FolderInstances.training_names")
     monkeypatch.setattr(RunData, "names", as_on_two_ranks)
     monkeypatch.setattr("pi3.training.validation.REFERENCE", 1)
     options = {"data.replay": 0.5, "val.first": "true", "max_steps": 1, "workers": 0}

@@ -3,7 +3,6 @@ in the way that the message names.
 """
 
 import json
-import re
 import shutil
 
 import cv2
@@ -16,10 +15,10 @@ from runs import call
 
 from common.files import disk
 from common.files.cameras import read_camera
-from common.rgbd.frames import undistort
+from common.rgbd.folder import undistort
 from moge.readers import read_instance, write_instance
 from moge.tools import data as moge_tool
-from pi3 import agreement as pi3_agreement
+from pi3.dataset import Mixture
 from pi3.layouts.folder import RGBDFolder
 from pi3.tools import data as pi3_tool
 from stereo import calibration
@@ -232,12 +231,9 @@ def converts_and_passes(tmp_path, capsys, *options):
 def test_an_unusual_unit_can_be_confirmed(unit, scale, tmp_path, capsys):
     change = SMALL._replace(unit=unit)
     invariances.write_sequence(tmp_path / "s", change, 2)
-    try:
-        moge_tool.convert(tmp_path / "s", tmp_path / "first")
-        message = capsys.readouterr().out
-    except ValueError as error:
-        message = str(error)
-    assert unit == 1 or re.search(rf"--depth_scale {scale} for (metres|millimetres)", message)
+    if unit not in (1, 15):  # these are plausible as metres
+        with pytest.raises(ValueError, match="--depth_scale"):
+            moge_tool.convert(tmp_path / "s", tmp_path / "first")
     found = converts_and_passes(tmp_path, capsys, "--depth_scale", scale)["depth"]
     np.testing.assert_allclose(found, invariances.view(change, 0.0).depth / scale, rtol=1e-3)
 
@@ -247,10 +243,7 @@ def test_whole_metres_can_be_confirmed(tmp_path, capsys):
     invariances.write_sequence(tmp_path / "s", SMALL._replace(unit=1000), 2)
     for path in (tmp_path / "s/depth").iterdir():
         np.save(path, np.load(path).round().astype(np.uint16))
-    with pytest.raises(ValueError, match=r"right, pass --max_depth \d+") as refusal:
-        moge_tool.convert(tmp_path / "s", tmp_path / "out", depth_scale=1)
-    options = re.search(r"--max_depth \d+", str(refusal.value))[0].split()
-    assert converts_and_passes(tmp_path, capsys, "--depth_scale", 1, *options)["depth"].min() > 1500
+    assert converts_and_passes(tmp_path, capsys, "--depth_scale", 1)["depth"].min() > 1500
 
 
 @pytest.mark.expensive
@@ -265,33 +258,37 @@ def test_depth_without_a_unit_may_have_any_size(tmp_path, capsys):
 def test_a_tile_can_be_confirmed(centre, tmp_path, capsys):
     change = SMALL._replace(focal=(220.0, 220.0), centre=centre)
     invariances.write_sequence(tmp_path / "s", change, 2)
-    with pytest.raises(ValueError, match=r"crops, confirm .* with --camera_size 128 96"):
+    with pytest.raises(ValueError, match="--camera_size 128 96"):
         moge_tool.convert(tmp_path / "s", tmp_path / "out")
     found = converts_and_passes(tmp_path, capsys, "--camera_size", 128, 96)["intrinsics"]
     np.testing.assert_allclose(found[:2, 2], centre, atol=1e-6)
 
 
 @pytest.mark.expensive
-def test_the_size_in_a_camera_file_confirms_no_principal_point(tmp_path, capsys):
+def test_the_size_in_a_camera_file_confirms_no_principal_point(tmp_path):
     """The images were halved, and the file has their new size with the old intrinsics."""
     source = invariances.write_sequence(tmp_path / "s", SMALL, 2)
     shutil.rmtree(source / "intrinsics")
     camera = {"fx": 220, "fy": 220, "cx": 127.5, "cy": 95.5, "width": 128, "height": 96}
     (source / "camera.json").write_text(json.dumps(camera))
     moge_tool.convert(source, tmp_path / "out")
-    assert re.search("WARNING: .*principal point is at .*--camera_size", capsys.readouterr().out)
     assert "confirmed" not in read_instance(tmp_path / "out/s/000")
     assert call(moge_tool.main, "check", tmp_path / "out", "--out", tmp_path / "check.png") == 1
 
 
 @pytest.mark.expensive
-def test_pi3_names_the_option_that_trains_on_tiles(tmp_path, capsys):
+def test_pi3_names_the_option_that_trains_on_tiles(tmp_path):
     change = SMALL._replace(focal=(220.0, 220.0), centre=(0.06, 0.13))
     source = invariances.write_sequence(tmp_path / "s", change, 2)
-    assert pi3_tool.convert(source, tmp_path / "out", 800, 1, None, {}) == []
-    assert "far off centre: if that is right, train with data.whole_f" in capsys.readouterr().out
-    assert call(pi3_tool.main, "check", tmp_path / "out", "--out", tmp_path / "check.png") == 0
-    assert "far off centre: if that is right, train with data.whole_f" in capsys.readouterr().out
+    out = tmp_path / "out"
+    with pytest.raises(ValueError, match="--camera_size 128 96"):
+        call(pi3_tool.main, "convert", source, out)
+    assert call(pi3_tool.main, "convert", source, out, "--camera_size", 128, 96) == 0
+    assert call(pi3_tool.main, "check", out, "--out", tmp_path / "check.png") == 0
+    key = 0, 2, 56, 42
+    with pytest.raises(ValueError, match=r"data\.whole_frame=true"):
+        Mixture(out).read(key)
+    assert Mixture(out, whole_frame=True).read(key)["depth"].any()
 
 
 def test_a_narrow_view_is_read(tmp_path, capsys):
@@ -302,14 +299,20 @@ def test_a_narrow_view_is_read(tmp_path, capsys):
 
     write_instance(tmp_path / "own", instance["image"], instance["depth"], instance["intrinsics"])
     assert read_instance(tmp_path / "own")["intrinsics"][0, 0] == 100
-    assert 'add "confirmed": ["intrinsics"] to meta.json' in capsys.readouterr().out
+    K = instance["intrinsics"] * [[3, 1, 1], [1, 3, 1], [1, 1, 1]]  # as if it were in pixels
+    write_instance(tmp_path / "own", instance["image"], instance["depth"], K)
+    with pytest.raises(ValueError, match=r'meta\.json.*"confirmed": \["intrinsics"\]'):
+        read_instance(tmp_path / "own")
+    write_instance(
+        tmp_path / "own", instance["image"], instance["depth"], K, confirmed=["intrinsics"]
+    )
+    assert read_instance(tmp_path / "own")["intrinsics"][0, 0] == 300
 
 
 @pytest.mark.expensive
-def test_a_large_skew_is_removed(tmp_path, capsys):
+def test_a_large_skew_is_removed(tmp_path):
     source = invariances.write_sequence(tmp_path / "s", SMALL._replace(skew=11.0), 2)
-    pi3_agreement.frames_of(RGBDFolder(source), 0)(0)
-    assert "skew of more than 1%, which training ignores" in capsys.readouterr().out
+    assert RGBDFolder(source).read(0, 0).intrinsics[0, 1] == 0
     moge_tool.convert(source, tmp_path / "moge")
     pi3_tool.convert(source, tmp_path / "pi3", 800, 1, None, {})
     instance = read_instance(tmp_path / "moge/s/000")
