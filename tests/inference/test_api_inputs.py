@@ -128,7 +128,7 @@ def depth(fov_x) -> np.ndarray:
 
 @pytest.mark.parametrize("fov_x", [0.7, np.float32(1.4), torch.tensor([3.0])], ids=str)
 def test_a_field_of_view_in_radians_is_refused(fov_x):
-    with pytest.raises(ValueError, match="fov_x.*degrees"):
+    with pytest.raises(ValueError, match=r"fov_x.*degrees"):
         depth(fov_x)
 
 
