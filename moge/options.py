@@ -96,10 +96,10 @@ def _set_data(cfg: Options, data: Given) -> None:
     root = path_of(data)
     put(cfg, data, f"{key}.path", root)
 
-    index = entry.get("index", _ALL)
+    index = entry.get("index") or _ALL
     held_out = _held_out(root)
     if index == _TRAIN and inside(root, _ALL) and not inside(root, _TRAIN):
-        put_default(cfg, data, f"{key}.index", _ALL)
+        put_default(cfg, data, f"{key}.index", None if held_out else _ALL)
     elif index == _ALL and inside(root, _TRAIN) and held_out.intersection(read_list(root, _ALL)):
         put_default(cfg, data, f"{key}.index", _TRAIN)
 

@@ -284,6 +284,9 @@ def _intrinsics_of(values: Item) -> np.ndarray:
         raise values.mistake("intrinsics", found, f"pixels within the {width}x{height} image")
     if max(field_of_view(K[0, 0], width), field_of_view(K[1, 1], height)) > WIDEST:
         raise values.mistake("intrinsics", focal, "values in pixels, not normalised")
+    if abs(K[0, 1]) > 0.01 * K[0, 0]:  # training ignores it
+        expected = "none: resample the frame with common.rgbd.folder.without_skew"
+        raise values.mistake("intrinsics", f"has a skew of {K[0, 1]:.3g}", expected)
     return K
 
 

@@ -32,7 +32,6 @@ AXES = {
 DIRECTIONS = ("camera_to_world", "world_to_camera")
 # The arguments of `RGBDFolder` that eval.py and tools/data.py have as options
 FOLDER_OPTIONS = ("depth_scale", "pose_scale", "poses", "axes", "half_pixel", "camera")
-SKEW = 0.01  # largest harmless skew, as a fraction of fx; training ignores skew
 
 
 def to_opencv(pose: np.ndarray, direction: str, axes: str) -> np.ndarray:

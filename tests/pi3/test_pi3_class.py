@@ -101,6 +101,7 @@ no_depth = lambda: changed(lambda it: without(it, "depth"))
 channels_first = lambda: changed(lambda it: it | {"image": it["image"].transpose(2, 0, 1)})
 unit_range = lambda: changed(lambda it: it | {"image": it["image"] / 255})
 small_depth = lambda: changed(lambda it: it | {"depth": it["depth"][::2, ::2]})
+skewed = lambda: changed(lambda it: it | {"intrinsics": K + np.diag([8, 0], 1)})
 normalised = lambda: changed(lambda it: it | {"intrinsics": K / [[160], [120], [1]]})
 transposed = lambda: changed(lambda it: it | {"pose": it["pose"].T})
 reserved = lambda: changed(lambda it: it | {"local_points": 1})
@@ -300,6 +301,7 @@ MISTAKES = {
     "channels_first": "'image' is channels-first",
     "unit_range": "'image' has values in",
     "small_depth": "'depth' has shape",
+    "skewed": "'intrinsics' has a skew",
     "normalised": "'intrinsics' has the principal point",
     "transposed": "'pose' has the last row",
     "reserved": "'local_points' is a reserved batch key",

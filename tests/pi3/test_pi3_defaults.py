@@ -240,8 +240,10 @@ def test_many_views_are_refined_in_chunks(monkeypatch):
         poses = np.linalg.inv(out["camera_poses"].astype(float))
         return metrics.relative_pose_errors(poses, np.linalg.inv(drive.poses))[0].max()
 
-    found = chunks.refine_parts(iter(drive.photos()), out, [0] * 6, (216, 384, 3))
+    shapes = [(216, 384, 3)] * 6
+    found = chunks.refine_parts(iter(drive.photos()), out, [0] * 6, shapes, shapes[0])
     assert found["matched"].all() and worst_turn(found) < 0.5 < 3 < worst_turn(out)
+    np.testing.assert_allclose(found["intrinsics"][-1], found["intrinsics"][0], rtol=1e-5)
 
     blank = np.zeros((6, 216, 384, 3), np.uint8)
-    assert chunks.refine_parts(iter(blank), out, [0] * 6, (216, 384, 3)) is out
+    assert chunks.refine_parts(iter(blank), out, [0] * 6, shapes, shapes[0]) is out
