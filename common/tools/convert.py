@@ -17,7 +17,6 @@ OUT/.written/sources.jsonl gets a new line, an `Entry`, whenever a source change
 import hashlib
 import json
 import os
-import re
 import zlib
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -34,25 +33,13 @@ from ..bars import progress_bar
 from ..errors import is_io_error, noting, plural, some_of
 from ..files import index, storage
 from ..files.disk import exists, fingerprint, write_whole
-from ..files.outputs import (
-    RECORDS,
-    InTheWay,
-    Item,
-    Outputs,
-    Stage,
-    append_lines,
-    read_lines,
-    unstaged,
-)
+from ..files.outputs import RECORDS, InTheWay, Item, Outputs, Stage, append_lines, read_lines
+from ..files.outputs import unstaged
 from ..files.packed import packed_at
 from ..verdict import Finding, left_out_notes
 
 _RECORD = f"{RECORDS}/sources.jsonl"
 _STAYING = "the converted samples stay until you delete them, or convert into a new folder"
-_IMAGE = re.compile(r"\.(png|jpe?g|tiff?|bmp|webp|heic|ppm|pgm)$", re.IGNORECASE)
-_LABEL = re.compile(
-    "(?<![a-z])(depth|mask|confidence|normal|seg|label|instance)s?(?![a-z])", re.IGNORECASE
-)
 
 
 @dataclass
@@ -156,20 +143,6 @@ def read_entries(out: Path) -> Iterator[Entry]:
     for line in read_lines(out / _RECORD):
         with suppress(TypeError, AttributeError):
             yield Entry(**{key: value for key, value in line.items() if key in known})
-
-
-def files_below(folder: Path, out: Path) -> tuple[dict[str, Path], dict[str, Path]]:
-    """Lists the files below `folder`, except those in `out`, as (images, other files).
-
-    Both are {relative name: path}. Label maps, such as depth or masks, count as other files.
-    """
-    inner = system.with_slashes(os.path.relpath(out.resolve(), folder.resolve()))
-    images, others = {}, {}
-    for name in storage.walk(folder)[0]:
-        if not name.startswith(f"{inner}/") and not os.path.basename(name).startswith("."):
-            is_image = _IMAGE.search(name) and not _LABEL.search(name)
-            (images if is_image else others)[name] = folder / name
-    return images, others
 
 
 class Sources:
