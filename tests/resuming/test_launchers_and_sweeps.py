@@ -61,9 +61,9 @@ def test_the_process_group_of_a_program_is_used(words, tmp_path):
 
 
 @pytest.mark.parametrize("system", ["lbm", "stereo", "moge", "pi3"])  # mvdiff ignores it
-def test_the_local_rank_of_another_launcher_is_answered_with_torchrun(system):
+def test_the_local_rank_of_another_launcher_is_refused(system):
     for word in ("--local-rank=0", "--local_rank=1"):
-        with pytest.raises(ValueError, match="torchrun"):
+        with pytest.raises(ValueError, match="local_rank"):
             parse(system, word)
 
 

@@ -2,6 +2,7 @@
 
 # ruff: noqa: F811 - the fixtures of labs.py
 
+import re
 import shutil
 import signal
 from pathlib import Path
@@ -45,7 +46,7 @@ def command(lab, *options: dict, data: Path | None = None) -> list:
 def assert_refused(lab, first: list, second: list, named: str) -> None:
     errors = [output.splitlines()[-1] for output in on_nodes(lab, first, second, code=2)]
     assert errors[0] == errors[1] and errors[0].startswith("error: ")
-    assert named in errors[0] and "rank 1" in errors[0]
+    assert named in errors[0] and re.search("rank 1|ranks 0 and 1", errors[0])
     assert not (lab.folder / "run").exists()
 
 
@@ -89,10 +90,11 @@ class Slopes:
 
 
 @only("moge")
-def test_an_edited_file_of_a_data_set_is_named(lab):
+@pytest.mark.parametrize("edit", ["2 + {}", "2 + 0 * {}"], ids=["other items", "the same items"])
+def test_an_edited_file_of_a_data_set_is_named(lab, edit):
     for rank in (0, 1):
         (lab.folder / str(rank)).mkdir()
-        (lab.folder / str(rank) / "mine.py").write_text(OWN_SET.format(2 + rank))
+        (lab.folder / str(rank) / "mine.py").write_text(OWN_SET.format(edit.format(rank)))
     words = command(lab, {"data.datasets.0.path": "mine.py:Slopes"})
     assert_refused(lab, words, words, "mine.py")
 

@@ -98,7 +98,7 @@ def test_base_has_the_loss_of_normals_for_a_head_and_dense_depth():
     "words, expected",
     [
         ("", []),
-        ("loss.sfm.normal_map.weight=0", ["WARNING: no loss for label type sfm trains normal"]),
+        ("loss.sfm.normal_map.weight=0", ["no loss for label type sfm trains normal"]),
         ("data.datasets.0.label_type=lidar", ["no loss for label type lidar trains normal"]),
     ],
 )
@@ -107,7 +107,7 @@ def test_a_protected_output_without_a_loss_is_reported(words, expected):
     teacher = SimpleNamespace(cfg=parse(train, words), protected=["normal"])
     preserve._describe(teacher, SimpleNamespace(text=lines.append))
     faults = [line.rpartition(":")[0] for line in lines[1:]]
-    assert [it.removesuffix(", so it is only distilled") for it in faults] == expected
+    assert faults == expected
 
 
 # ------------------------------------------------------------------------------ lbm

@@ -69,7 +69,7 @@ def test_fine_tuning_moge_2_trains_metres_and_normals(rgbd, tmp_path):
 @pytest.mark.expensive
 def test_depth_without_a_unit_preserves_the_scale_and_says_so(rgbd, tmp_path):
     output = fine_tune(rgbd, tmp_path, "--data.datasets.0.depth_unit", 0)
-    assert "own: relative depth" in output and "distilling metric_scale" in output
+    assert "own: no depth_unit" in output and "distilling metric_scale" in output
     assert "loss/preserve_metric_scale" in metrics(tmp_path)[1]
     assert "metric AbsRel" not in output
 

@@ -59,9 +59,8 @@ def test_infer_names_the_weights_once_and_explains_its_numbers(name, tmp_path):
     output = script(*words)
     assert output.count("weights: ") == 1 and output.count("(from the weights)") <= 1
     if name == "lbm":
-        found = np.load(tmp_path / "tracks.npz")
-        dots = (found["visible"] & (found["uncertainty"] < 0.5)).mean()
-        assert f"the preview draws {dots:.0%} as dots" in output
+        visible = np.load(tmp_path / "tracks.npz")["visible"]
+        assert f"{visible.mean():.0%} visible" in output
     if name == "mvdiff":
         (crop,) = re.findall(r"crop_size ([\d.]+)", output)
         assert f"crop_size {crop} (option)" in script(*words, "--crop_size", crop)

@@ -22,17 +22,10 @@ import lbm.weights
 import stereo.options
 import stereo.weights
 from common import config
-from common.files.disk import tell_once
 from common.validation import Validation
 from lbm.model import LBM
 
 expensive = pytest.mark.expensive
-
-
-def warnings_in(output: str, *names: str) -> list[str]:
-    """The warnings that mention one of `names`."""
-    lines = [line for line in output.splitlines() if line.startswith("WARNING")]
-    return [line for line in lines if any(name in line for name in names)]
 
 
 @pytest.fixture
@@ -150,7 +143,6 @@ def test_a_run_that_starts_from_a_checkpoints_file_continues_it(home):  # noqa: 
 @pytest.fixture
 def openstereo(tmp_path) -> Path:
     """The weights of `small` in a checkpoint of OpenStereo, whose cfg.yaml lacks the range."""
-    tell_once.cache_clear()
     weights, about = stereo.weights.read_network("small")
     sizes = {key: value for key, value in about["config"].items() if key != "max_disp"}
     (tmp_path / "cfg.yaml").write_text(json.dumps(sizes))
@@ -164,33 +156,30 @@ def store_range(checkpoint: Path) -> None:
     path.write_text(json.dumps(json.loads(path.read_text()) | {"max_disp": 96}))
 
 
-def test_a_checkpoint_of_openstereo_loads_with_a_warning_of_its_range(openstereo, capsys):
-    loaded = stereo.weights.load_model(openstereo).state_dict()
-    [warning] = warnings_in(capsys.readouterr().out, "--max_disp")
-    assert str(openstereo) in warning
+def test_a_checkpoint_of_openstereo_loads_only_with_its_range(openstereo):
+    with pytest.raises(ValueError, match=rf"{openstereo.name}.*--max_disp"):
+        stereo.weights.load_model(openstereo)
+    loaded = stereo.weights.load_model(openstereo, max_disp=64).state_dict()
     assert runs.difference(loaded, stereo.weights.load_model("small").state_dict()) == []
 
 
-def test_a_users_file_with_an_optimizer_state_gets_no_warning(openstereo, capsys):
+def test_a_users_file_with_an_optimizer_state_needs_no_range(openstereo):
     content = torch.load(openstereo, weights_only=True)
     content["model"] = content.pop("model_state")
     torch.save(content, openstereo)
-    stereo.weights.load_model(openstereo)
-    assert warnings_in(capsys.readouterr().out, "max_disp") == []
+    assert stereo.weights.load_model(openstereo).max_disp == 416
 
 
-def test_a_known_range_gets_no_warning(openstereo, capsys):
+def test_a_known_range_is_used(openstereo):
     assert stereo.weights.load_model(openstereo, max_disp=128).max_disp == 128
     store_range(openstereo)
     assert stereo.weights.load_model(openstereo).max_disp == 96
-    assert warnings_in(capsys.readouterr().out, "max_disp") == []
 
 
-def test_a_file_in_the_published_format_has_the_published_range(openstereo, capsys):
+def test_a_file_in_the_published_format_has_the_published_range(openstereo):
     weights = torch.load(openstereo, weights_only=True)["model_state"]
     torch.save({"model": weights, "epoch": 4}, openstereo)
     assert stereo.weights.load_model(openstereo).max_disp == 416
-    assert warnings_in(capsys.readouterr().out, "max_disp") == []
 
 
 @expensive
@@ -204,12 +193,13 @@ def test_convert_refuses_an_unknown_range(openstereo, tmp_path):
 
 
 @expensive
-@pytest.mark.parametrize("words", [[], ["model.max_disp=96"]])
-def test_init_warns_of_an_unknown_range(words, openstereo, capsys):
-    cfg = import_module("stereo.train").parse([f"init={openstereo}", *words])
+def test_init_refuses_an_unknown_range(openstereo):
+    parse = import_module("stereo.train").parse
+    with pytest.raises(ValueError, match=r"model\.max_disp"):
+        stereo.options.complete(parse([f"init={openstereo}"]))
+    cfg = parse([f"init={openstereo}", "model.max_disp=96"])
     stereo.options.complete(cfg)
-    assert len(warnings_in(capsys.readouterr().out, "model.max_disp")) == (0 if words else 1)
-    assert cfg.model.max_disp == (96 if words else 416)
+    assert cfg.model.max_disp == 96
 
 
 @expensive
@@ -307,20 +297,19 @@ def unet_config(tmp_path) -> dict:
 
 
 @expensive
-def test_a_new_run_warns_of_what_it_ignores_in_a_unet_config(unet_config, mvdiff):
-    [warning] = warnings_in(script(*mvdiff(unet_config | {"max_steps": 1})), "unet.json")
-    assert "model.cd_attention_mid" in warning
+def test_a_new_run_takes_cross_domain_attention_from_a_unet_config(unet_config, mvdiff):
+    script(*mvdiff(unet_config | {"max_steps": 1}))
     resumed = start(mvdiff(unet_config))
     assert "resumed at step 1" in resumed.output
-    assert warnings_in(resumed.output, "unet.json") == []
+    assert resumed.model.joins_domains and resumed.cfg.data.pred_type == "joint"
 
 
 @expensive
 @pytest.mark.parametrize("value", one_of([True, False], True))
-def test_a_typed_value_overrules_a_unet_config_in_silence(value, unet_config, mvdiff):
+def test_a_typed_value_overrules_a_unet_config(value, unet_config, mvdiff):
     found = start(mvdiff(unet_config | {"model.cd_attention_mid": json.dumps(value)}))
     assert found.model.joins_domains == value
-    assert warnings_in(found.output, "unet.json") == []
+    assert found.cfg.data.pred_type == ("joint" if value else "mix")
 
 
 @expensive
@@ -331,7 +320,7 @@ def test_colours_alone_need_no_cross_domain_attention(
     shutil.copytree(tiny_data(tmp_path_factory, "mvdiff"), tmp_path / "rgb", ignore=without_normals)
     found = start(mvdiff(unet_config | {"data.root": None, "data": tmp_path / "rgb"}, STAGE_2))
     assert found.cfg.data.pred_type == "color"
-    assert warnings_in(found.output, "unet.json") == []
+    assert not found.model.joins_domains
 
 
 # ------------------------------------------------------------------------------ pi3

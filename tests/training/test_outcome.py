@@ -87,17 +87,27 @@ def stereo_from_small(tmp_path, disparities, *words: str, code: int = 0) -> str:
 
 @pytest.mark.expensive
 def test_stereo_trains_and_validates_on_the_range_of_its_weights(tmp_path):
-    output = stereo_from_small(tmp_path, {"train": [8, 90], "val": [8, 70, 70, 70]})
-    (warning,) = [line for line in output.splitlines() if "disparities go up to" in line]
-    assert "of 64 px or more" in warning and "to 0.71 of their size" in warning
-    assert "50 % in 1 training pair, 75 % in 1 validation pair." in warning
-    stereo_from_small(tmp_path / "other", {"train": [8, 70], "val": [8]})
+    near = 7 * [8]
+    output = stereo_from_small(tmp_path, {"train": [*near, 90], "val": [*near, 70]})
+    warnings = [line for line in output.splitlines() if "WARNING" in line and "max_disp" in line]
+    for line, part in zip(warnings, ("training", "validation"), strict=True):
+        assert part in line and "12%" in line and "64 px" in line
+    stereo_from_small(tmp_path / "other", {"train": [*near, 70], "val": [8]})
     losses = [runs.metrics(it / "run")[1]["loss/loss"] for it in (tmp_path, tmp_path / "other")]
     assert losses[0] == pytest.approx(losses[1])
 
 
 @pytest.mark.expensive
+@pytest.mark.parametrize("part", ["train", "val"])
+def test_stereo_refuses_to_lose_many_labels_to_the_range_of_its_weights(part, tmp_path):
+    output = stereo_from_small(tmp_path, {"train": [8], "val": [8]} | {part: [8, 90]}, code=2)
+    error = output.splitlines()[-1]
+    assert "50%" in error and "data.max_disparity" in error and "step 1/" not in output
+
+
+@pytest.mark.expensive
 def test_stereo_stops_at_once_if_no_held_out_label_is_in_range(tmp_path):
-    output = stereo_from_small(tmp_path, {"train": [8], "val": [70]}, code=2)
-    assert "100 % in 1 validation pair." in output
+    disparities = {"train": [8], "val": [70]}
+    output = stereo_from_small(tmp_path, disparities, "data.max_disparity=64", code=2)
+    assert "100% of the validation labels" in output
     assert "error: validation produced no metric" in output and "step 1/" not in output

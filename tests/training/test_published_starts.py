@@ -20,7 +20,7 @@ from common.weights import read_weights
 from moge import train as moge_train
 from stereo import loss as stereo_loss
 from stereo import train as stereo_train
-from stereo.training.initial_term import add_if_missing
+from stereo.options import add_initial_term
 
 
 @pytest.fixture
@@ -114,7 +114,7 @@ def test_the_term_is_added_only_where_it_is_missing(row, is_added):
     cfg = stereo_train.parse(
         ["--loss", json.dumps({"stereo": row, "invalid": {}}), "--workspace", "unused"]
     )
-    add_if_missing(cfg, print)
+    add_initial_term(cfg, print)
     added = {"initial": {"function": "initial_disparity_loss", "weight": 1.0}} if is_added else {}
     assert cfg.loss == {"stereo": row | added, "invalid": {}}
 
