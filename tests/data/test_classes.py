@@ -318,8 +318,7 @@ def test_items_that_differ_between_ranks_are_reported(write, tmp_path, tmp_path_
     path = write("import os\nSet = [frame(int(os.environ['RANK']))] * 4") + "Set"
     options = {"data.datasets.0.path": path, "workers": 0, "max_steps": 1, "data.check": "false"}
     words = SYSTEMS["moge"].words(tiny_data(tmp_path_factory, "moge"), tmp_path / "run", options)
-    run(*words, ranks=2)
-    assert "Set[0] differs between ranks 0 and 1" in (tmp_path / "run/log.txt").read_text()
+    assert "Set[0] differs between ranks 0 and 1" in run(*words, ranks=2, code=None)
 
 
 @pytest.mark.expensive
