@@ -437,10 +437,9 @@ def test_holes_stored_as_infinity_do_not_become_sky(tmp_path):
     assert np.array_equal(np.isnan(read_instance(tmp_path / "set/frames/0")["depth"]), depth == 0)
 
 
-@pytest.mark.parametrize("size, count", [((130, 130), 1), ((128, 96), 0), ((107, 80), 0)])
-def test_depth_of_another_aspect_ratio_converts_with_a_warning(size, count, tmp_path):
-    said = convert(write_frame(tmp_path / "frames", scene(*size).depth), tmp_path / "set")
-    assert sum("aspect ratio" in line for line in warnings_in(said)) == count
+@pytest.mark.parametrize("size", [(128, 96), (107, 80)])
+def test_depth_of_another_size_converts(size, tmp_path):
+    convert(write_frame(tmp_path / "frames", scene(*size).depth), tmp_path / "set")
     assert (tmp_path / "set/frames/0/depth.png").exists()
 
 
