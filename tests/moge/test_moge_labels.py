@@ -18,7 +18,7 @@ import street
 import torch
 import torch.nn.functional as F
 from runs import ROOT, call, log_of, metrics, run, script
-from street_files import degrees, lidar, warnings_in
+from street_files import degrees, lidar
 from test_moge_train import V2
 
 from common.images import write_image
