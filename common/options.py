@@ -451,7 +451,8 @@ def _entries(cfg: Options, parts: list[dict[str, Any]]) -> Iterator[tuple[str, A
     for part in parts:
         replaced = [it for it in cfg.schema.free if it in named or _replaces(cfg, it, part)]
         for key, value in flatten(part, tuple(replaced)).items():
-            if value != {} or key in replaced or not isinstance(find(cfg, key), dict):
+            is_emptied = key in replaced or key.startswith("loss.")  # no terms, as when typed
+            if value != {} or is_emptied or not isinstance(find(cfg, key), dict):
                 yield key, value
 
 
