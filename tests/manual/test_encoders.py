@@ -184,7 +184,7 @@ IGNORED = [
     ("pi3", "load_vggt=true encoder_weights=other.pt"),
     ("pi3", "load_vggt=false vggt_path=other.pt"),
     ("stereo", "init=small cnn_checkpoint=other.pt"),
-    ("lbm", "init=small model.embed_dim=64 resnet18=other.pt"),
+    ("lbm", "init=small model.embed_dim=64 init_allow=* resnet18=other.pt"),
 ]
 
 

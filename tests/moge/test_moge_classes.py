@@ -262,7 +262,7 @@ def test_what_needs_files_is_refused(file, tmp_path):
         (tools.main, ("pack", name, tmp_path / "out")),
         (tools.main, ("convert", name, tmp_path / "out")),
         (vis_data.main, (name,)),
-        (eval.main, ("--benchmark", "moge2", "--data", name)),
+        (eval.main, ("--benchmark", "moge2", "--checkpoint", "small", "--data", name)),
     ]:
         with pytest.raises(ValueError, match=r"my_data\.py:Files: .* files"):
             call(main, *words)
