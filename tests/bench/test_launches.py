@@ -1,33 +1,15 @@
 """The grids of kernels on the imagined GPU, CUDA's limits, and the estimate that uses them."""
 
-import json
-import os
-import subprocess
-import sys
-
 import pytest
-from runs import ROOT, once, run
+from imagined_runs import in_one_process, program
+from runs import ROOT, run
 
-from bench.imagined_gpu import GPUS, runtime_environment
+from bench.imagined_gpu import GPUS
 
 pytestmark = pytest.mark.expensive
 
 LARGE = 4 * 64 * 512 * 512  # elements, of two bytes
 ONE_PASS = 2 * 2 * LARGE / GPUS["h100"].bandwidth  # seconds to read and to write them
-
-
-def program(*names: str) -> dict:
-    command = [sys.executable, "tests/bench/imagined_programs.py", *names]
-    env = os.environ | runtime_environment() | {"PYTHONPATH": str(ROOT)}
-    output = subprocess.check_output(command, cwd=ROOT, env=env)
-    return json.loads(output.splitlines()[-1])
-
-
-def in_one_process(tmp_path_factory) -> dict:
-    """The results for this file and for the tests of memory, which share the slow start."""
-    names = "operators", "memory", "stereo_inference"
-    make = lambda file: file.write_text(json.dumps(program(*names)))
-    return json.loads(once(tmp_path_factory, "imagined_programs", make).read_text())
 
 
 @pytest.fixture(scope="module")

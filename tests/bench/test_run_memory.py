@@ -1,7 +1,7 @@
 """What a run keeps on the GPU beside a step, as imagined_programs.py counts it."""
 
 import pytest
-from test_launches import in_one_process
+from imagined_runs import in_one_process
 
 pytestmark = pytest.mark.expensive
 

@@ -5,10 +5,10 @@ import shlex
 import shutil
 
 import pytest
+from package import environment, use, wheel
 from repetitions import long_only
 from runs import ROOT, metrics, run, script
 from systems import SYSTEMS, tiny_data
-from test_package import environment, use, wheel
 
 pytestmark = pytest.mark.expensive
 

@@ -29,7 +29,6 @@ from common.images import read_image, write_image
 from common.tools.commands import pack
 
 RELEASED = ROOT / "tests" / "released"
-sys.path.append(str(RELEASED))
 import surface
 from archives import all_stored, stored_by
 

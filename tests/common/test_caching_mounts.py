@@ -11,16 +11,18 @@ from unittest import mock
 import pytest
 import runs
 from repetitions import one_of
-from test_known_sources import ALL, OPTIONS, project  # noqa: F401
-from test_run_sequences import files_in, home  # noqa: F401
-from test_workspace import train  # noqa: F401
+from sources import ALL, OPTIONS
+from sources import project as project
+from trivial_runs import files_in
+from trivial_runs import home as home
+from trivial_runs import train as train
 
 from common import checkpoint
 from common.files import disk
 
 
 @pytest.mark.parametrize("stale", [".", "run"])
-def test_a_name_that_nfs_remembers_as_missing_is_found(stale, train, monkeypatch):  # noqa: F811
+def test_a_name_that_nfs_remembers_as_missing_is_found(stale, train, monkeypatch):
     """It forgets that a name was missing when the folder with that name is opened."""
     train(max_steps=2)
     scandir, steps_in = os.scandir, checkpoint.steps_in
@@ -42,7 +44,7 @@ def test_a_name_that_nfs_remembers_as_missing_is_found(stale, train, monkeypatch
     assert looks[0] and outcome.refusal == "" and list(outcome.weights) == [3]
 
 
-def test_the_folder_above_a_workspace_need_not_be_listable(train, monkeypatch):  # noqa: F811
+def test_the_folder_above_a_workspace_need_not_be_listable(train, monkeypatch):
     scandir = os.scandir
 
     def open_folder(path="."):
@@ -92,7 +94,7 @@ def forbid_appending(monkeypatch, mount: Path) -> None:
 
 
 @pytest.mark.parametrize("system", one_of(ALL, "moge"))
-def test_convert_refuses_a_mount_that_cannot_append(project, monkeypatch):  # noqa: F811
+def test_convert_refuses_a_mount_that_cannot_append(project, monkeypatch):
     project.add("a", "b")
     forbid_appending(monkeypatch, project.out)
     words = ["convert", project.source, project.out, *OPTIONS.get(project.system, [])]
@@ -101,7 +103,7 @@ def test_convert_refuses_a_mount_that_cannot_append(project, monkeypatch):  # no
 
 
 @pytest.mark.parametrize("system", ["moge"])
-def test_a_set_is_converted_elsewhere_and_packed_there(project, tmp_path, monkeypatch):  # noqa: F811
+def test_a_set_is_converted_elsewhere_and_packed_there(project, tmp_path, monkeypatch):
     project.add("a", "b")
     packed = tmp_path / "mount/packed"
     forbid_appending(monkeypatch, packed.parent)

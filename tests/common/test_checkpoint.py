@@ -2,8 +2,6 @@
 half-written is ever taken.
 """
 
-# ruff: noqa: F811 (imported fixtures)
-
 import errno
 import mmap
 import os
@@ -23,9 +21,10 @@ import pytest
 import runs
 import torch
 from runs import ROOT
-from test_run_sequences import files_in, home, weight_in  # noqa: F401
-from test_workspace import refusal, steps_in, train  # noqa: F401
 from trivial import parse
+from trivial_runs import files_in, refusal, steps_in, weight_in
+from trivial_runs import home as home
+from trivial_runs import train as train
 
 from common import checkpoint, migrate, optim, resume, watch
 from common.weights import find_weights, fit_weights, read_weights

@@ -3,8 +3,6 @@
 test_source.py has the record of the code.
 """
 
-# ruff: noqa: F811 (imported fixtures)
-
 import json
 import re
 import time
@@ -17,8 +15,8 @@ import torch
 import trivial
 from boards import accumulated, logged
 from tensorboard.util import tensor_util
-from test_run_sequences import home  # noqa: F401
-from test_workspace import train  # noqa: F401
+from trivial_runs import home as home
+from trivial_runs import train as train
 
 from common import log
 from common.files import images as io

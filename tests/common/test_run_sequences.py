@@ -10,14 +10,14 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import pytest
-import torch
 import trivial
 from repetitions import long_only
 from trivial import Outcome, error_of, rate_at, reference_error
+from trivial_runs import WEIGHTS, files_in, weight_in
+from trivial_runs import home as home
 
 from common.weights import read_weights
 
-WEIGHTS = {"a.pt": 1.0, "copy_of_a.pt": 1.0, "b.pt": -2.0, "c.pt": 0.5, "copy_of_c.pt": 0.5}
 STARTS = WEIGHTS | {"./a.pt": 1.0, "./c.pt": 0.5}
 # Values of `checkpoint` that mean the same
 SAME = {"./c.pt": "c.pt", "./other": "other"}
@@ -66,14 +66,6 @@ class Expected:
     training: Training = field(default_factory=Training)
     is_own: bool = False  # it starts from a checkpoint of the workspace
     has_changes: bool = False  # of the run that it continues
-
-
-def weight_in(name) -> float:
-    return read_weights(name)[0]["weight"].item()
-
-
-def files_in(folder: Path) -> dict[Path, bytes]:
-    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
 
 
 def weight_files(files: dict[Path, bytes]) -> set[bytes]:
@@ -322,14 +314,6 @@ def curves(folder: Path) -> list[tuple]:
     return [(row["step"], key, row[key]) for row in logged for key in row.keys() & CURVES]
 
 
-def prepare(home: Path) -> None:
-    """Weights to start from, and another run to continue."""
-    for name, weight in WEIGHTS.items():
-        torch.save({"model": {"weight": torch.full((1, 1), weight)}}, home / name)
-    (home / "train.json").write_text("[3, 5, 4, 6]")
-    trivial.train(home, {"data.root": "train.json", "workspace": "other"})
-
-
 def play(seed: int, home: Path, commands: int = 5) -> None:
     player = Player(seed, home)
     shutil.rmtree(player.folder, ignore_errors=True)
@@ -339,13 +323,6 @@ def play(seed: int, home: Path, commands: int = 5) -> None:
             player.change()
     except Exception as error:
         raise AssertionError("\n".join(player.story)) from error
-
-
-@pytest.fixture
-def home(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    prepare(tmp_path)
-    return tmp_path
 
 
 @pytest.mark.expensive

@@ -1,7 +1,5 @@
 """Validation while a network trains: the best weights are kept, and the numbers agree."""
 
-# ruff: noqa: F811 (imported fixtures)
-
 import io
 import json
 import math
@@ -19,8 +17,9 @@ import torch
 import trivial
 from repetitions import one_of
 from systems import NAMES, SYSTEMS, tiny_data
-from test_run_sequences import home, weight_in  # noqa: F401
-from test_workspace import refusal, table, train  # noqa: F401
+from trivial_runs import home as home
+from trivial_runs import refusal, table, weight_in
+from trivial_runs import train as train
 
 from common import checkpoint, lora, provenance
 from common.draw import Sheet, chosen

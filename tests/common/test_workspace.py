@@ -15,7 +15,9 @@ import torch
 import trivial
 from repetitions import LARGEST, one_of
 from systems import NAMES, SYSTEMS, tiny_data
-from test_run_sequences import files_in, home, weight_in  # noqa: F401
+from trivial_runs import files_in, refusal, steps_in, table, weight_in
+from trivial_runs import home as home
+from trivial_runs import train as train
 
 from common import config, data, dist, resume, workspace
 from common import options as shipped
@@ -26,43 +28,13 @@ from lbm.weights import file_of, read_network
 SHIPPED = "mine/configs/own.yaml"
 
 
-@pytest.fixture
-def train(home):  # noqa: F811
-    """Runs a command: 4 samples, 8 steps, and a validation that is best at a weight of 2.5."""
-    Path("val.json").write_text("[2, 3]")
-    usual = {"data.root": "train.json", "val.root": "val.json", "workspace": "run", "epochs": 2}
-
-    def command(gpus=1, kill_after=None, after_step=lambda step: None, real=(), **options):
-        options = {key.replace("__", "."): value for key, value in options.items()}
-        return trivial.train(home, usual | options, gpus, kill_after, after_step, real)
-
-    return command
-
-
-def table() -> dict:
-    return json.loads(Path("run/progress.json").read_text())
-
-
-def steps_in(folder: str) -> list[int]:
-    return sorted(int(path.stem) for path in Path(folder, "checkpoint").glob("????????.pt"))
-
-
 def write_config(text: str, path: str = "mine.yaml") -> str:
     Path(path).write_text(text)
     return path
 
 
-def refusal(train, **options) -> str:
-    """The one line with which a command is refused. It must change no file."""
-    before = files_in(Path())
-    outcome = train(**options)
-    assert outcome.refusal and "\n" not in outcome.refusal, outcome.output
-    assert files_in(Path()) == before
-    return outcome.refusal
-
-
 @pytest.fixture
-def upgrade(home, monkeypatch):  # noqa: F811
+def upgrade(home, monkeypatch):
     """Makes HOME the project. Call it to install a later version."""
     monkeypatch.setattr(shipped, "_PROJECT", home.resolve())
 

@@ -3,8 +3,8 @@
 import cv2
 import numpy as np
 import pytest
+from pi3_walks import HEIGHT, WIDTH, walk
 from repetitions import one_of
-from test_pi3_own import HEIGHT, WIDTH, walk
 
 from common.images import read_image
 from common.rgbd import consistency as fit

@@ -2,7 +2,6 @@
 
 import json
 import shutil
-import sys
 
 import pytest
 import runs
@@ -13,7 +12,6 @@ from common import config
 from common.weights import read_weights
 
 HERE = ROOT / "tests" / "released"
-sys.path.append(str(HERE))
 from archives import all_stored
 
 # Small samples, for the runs of 0.5, which have stored only their network

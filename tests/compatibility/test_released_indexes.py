@@ -6,14 +6,12 @@ tests/released/indexes.py wrote what is opened.
 import hashlib
 import json
 import shutil
-import sys
 from pathlib import Path
 
 import pytest
 from runs import ROOT
 
 HERE = ROOT / "tests" / "released"
-sys.path.append(str(HERE))
 from archives import INDEXES
 from indexes import LAYOUTS, NEWER, TIME, listing, set_times
 

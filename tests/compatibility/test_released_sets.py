@@ -4,7 +4,6 @@ have been packed. tests/released/converted.py and results.py wrote what is opene
 
 import json
 import shutil
-import sys
 from pathlib import Path
 
 import numpy as np
@@ -21,7 +20,6 @@ from pi3.readers import open_reader
 from stereo import readers as stereo
 
 HERE = ROOT / "tests" / "released"
-sys.path.append(str(HERE))
 from archives import all_stored, stored_by
 
 

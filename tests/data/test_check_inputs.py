@@ -12,14 +12,14 @@ import lbm_runs
 import numpy as np
 import pytest
 from open_scenes import render_scene, write_omega, write_wai
+from pi3_scenes import small_scenes, write_co3d, write_scannet
+from pi3_walks import walk, write_sequence
 from remember import remembered
 from repetitions import repetition
 from runs import ROOT, call, generated, script
 from stereo_trees import forms, put, random_pair
 from systems import SYSTEMS
-from test_classes import HEAD
-from test_pi3_data import small_scenes, write_co3d, write_scannet
-from test_pi3_own import walk, write_sequence
+from user_classes import HEAD
 
 from common.tools import commands
 from lbm import agreement as lbm_agreement

@@ -10,6 +10,7 @@ import pytest
 from repetitions import long_only
 from runs import run, same_end, script
 from systems import SYSTEMS, tiny_data
+from user_classes import HEAD
 
 from common import data, scope
 from common.errors import Failure
@@ -29,41 +30,6 @@ from mvdiff.user_data import UserObjects
 from pi3.dataset import Mixture, held_out_loader
 from pi3.user_data import UserClass
 from stereo import readers
-
-HEAD = """
-import random
-from pathlib import Path
-import cv2, numpy as np, torch
-
-LEFT = np.tile(np.arange(80) < 40, (60, 1))
-
-def note(text):
-    with open(Path(__file__).with_name("notes"), "a") as file:
-        print(text, file=file)
-
-def frame(i=0, **more):
-    image = np.random.default_rng(i).integers(0, 256, (60, 80, 3), np.uint8)
-    K = [[75, 0, 39.5], [0, 75, 29.5], [0, 0, 1]]
-    return {"image": image, "depth": 2.0 + LEFT, "intrinsics": K, "pose": np.eye(4)} | more
-
-def pair(**more):
-    wall = np.random.default_rng(0).integers(0, 256, (40, 70, 3), np.uint8)
-    wall = cv2.resize(wall, (280, 160), interpolation=cv2.INTER_CUBIC)
-    views = {"left_image": wall[:, :240], "right_image": wall[:, 10:250]}
-    return views | {"disparity": np.full((160, 240), 10.0)} | more
-
-def clip(**more):
-    video = np.arange(5)[:, None, None, None] * np.ones((64, 64, 3), int)
-    return {"video": video, "tracks": np.full((5, 2, 2), 32), "visible": np.ones((5, 2))} | more
-
-class Items:
-    def __init__(self, read, count=4):
-        self.read, self.count = read, count
-    def __len__(self):
-        return self.count
-    def __getitem__(self, i):
-        return self.read(i)
-"""
 
 
 @pytest.fixture

@@ -12,7 +12,8 @@ import runs
 from failing_disk import Disk, Trial
 from hypersim_scenes import distance_file, write_array, write_scene
 from repetitions import one_of
-from test_known_sources import ALL, OPTIONS, project, write_source  # noqa: F401
+from sources import ALL, OPTIONS
+from sources import project as project
 
 from moge.tools import _lists
 
@@ -34,7 +35,7 @@ class Outage(Disk):
                 super().check(operation, path)
 
 
-def converting(project, val: int, result) -> Trial:  # noqa: F811
+def converting(project, val: int, result) -> Trial:
     """A conversion may skip frames, so its exit code does not count."""
     words = ["convert", project.source, project.out, *OPTIONS.get(project.system, [])]
     words += ["--val", val] * (project.system != "mvdiff")
@@ -52,13 +53,13 @@ def assert_mended(trial: Trial, pattern: str) -> None:
     assert spared > 0
 
 
-def split_of(project) -> dict[str, list[str]]:  # noqa: F811
+def split_of(project) -> dict[str, list[str]]:
     return {it: (project.out / f".{it}.txt").read_text().split() for it in ("train", "val")}
 
 
 @pytest.mark.expensive
 @pytest.mark.parametrize("system", one_of(ALL, "pi3"))
-def test_frames_after_a_damaged_one_are_fetched(project):  # noqa: F811
+def test_frames_after_a_damaged_one_are_fetched(project):
     project.add("a", "b", count=4 if project.system == "mvdiff" else 5)
     min((project.source / "a").rglob("0001.png")).write_bytes(b"")
     names = lambda: (str(it.relative_to(project.out)) for it in project.out.rglob("*.*"))
@@ -70,7 +71,7 @@ def test_frames_after_a_damaged_one_are_fetched(project):  # noqa: F811
 
 
 @pytest.mark.parametrize("system", ["pi3"])
-def test_a_damaged_frame_alone_does_not_repeat_the_conversion(project):  # noqa: F811
+def test_a_damaged_frame_alone_does_not_repeat_the_conversion(project):
     project.add("a")
     (project.source / "a/color/0001.png").write_bytes(b"")
     trial = converting(project, 0, dict)
@@ -83,7 +84,7 @@ def test_a_damaged_frame_alone_does_not_repeat_the_conversion(project):  # noqa:
 @pytest.mark.expensive
 @pytest.mark.parametrize("system", ["moge"])
 @pytest.mark.parametrize("frames", one_of(["567", "6"], "567"))
-def test_an_outage_does_not_change_which_frames_are_held_out(frames, project):  # noqa: F811
+def test_an_outage_does_not_change_which_frames_are_held_out(frames, project):
     project.add("a", count=8)
     trial = converting(project, 3, lambda: split_of(project))
     assert trial.expected["val"] == ["a/0005", "a/0006", "a/0007"]
@@ -92,7 +93,7 @@ def test_an_outage_does_not_change_which_frames_are_held_out(frames, project):  
 
 @pytest.mark.expensive
 @pytest.mark.parametrize("system", ["moge"])
-def test_a_scene_that_is_added_during_an_outage_stays_on_one_side(project):  # noqa: F811
+def test_a_scene_that_is_added_during_an_outage_stays_on_one_side(project):
     project.add("a", "b")
     converting(project, 3, dict)
     project.add("c")
@@ -104,7 +105,7 @@ def test_a_scene_that_is_added_during_an_outage_stays_on_one_side(project):  # n
 @pytest.mark.expensive
 @pytest.mark.parametrize("system", ["moge"])
 @pytest.mark.parametrize("frames", one_of(["567", "6"], "6"))
-def test_an_outage_does_not_change_the_split_of_a_public_layout(frames, project):  # noqa: F811
+def test_an_outage_does_not_change_the_split_of_a_public_layout(frames, project):
     write_scene(project.source, count=8)
     trial = converting(project, 3, lambda: split_of(project))
     assert trial.expected["val"] == [f"ai_001_001/cam_00/00000{i}" for i in (5, 6, 7)]
@@ -114,7 +115,7 @@ def test_an_outage_does_not_change_the_split_of_a_public_layout(frames, project)
 @pytest.mark.expensive
 @pytest.mark.parametrize("system", ["moge"])
 @pytest.mark.parametrize("added", one_of(["0", "a", "c"], "c"))
-def test_a_first_conversion_that_an_outage_has_ended_does_not_decide_the_split(added, project):  # noqa: F811
+def test_a_first_conversion_that_an_outage_has_ended_does_not_decide_the_split(added, project):
     project.add("a", count=8)
     trial = converting(project, 3, lambda: split_of(project))
     assert "0006" in trial.disturb(Outage(trial.home, r"/in/a/depth/0006", 0))
@@ -126,7 +127,7 @@ def test_a_first_conversion_that_an_outage_has_ended_does_not_decide_the_split(a
 
 @pytest.mark.expensive
 @pytest.mark.parametrize("system", ["moge"])
-def test_a_shortened_val_is_not_filled_from_an_added_scene(project):  # noqa: F811
+def test_a_shortened_val_is_not_filled_from_an_added_scene(project):
     project.add("a", count=8)
     converting(project, 3, dict)
     (project.out / ".val.txt").write_text("a/0006\na/0007\n")
@@ -138,7 +139,7 @@ def test_a_shortened_val_is_not_filled_from_an_added_scene(project):  # noqa: F8
 
 @pytest.mark.expensive
 @pytest.mark.parametrize("system", ["moge"])
-def test_frames_without_depth_are_not_held_out(project):  # noqa: F811
+def test_frames_without_depth_are_not_held_out(project):
     write_scene(project.source, count=8)
     for number in (5, 6, 7):
         write_array(project.source / "ai_001_001" / distance_file(number), np.zeros((48, 64)))
@@ -149,7 +150,7 @@ def test_frames_without_depth_are_not_held_out(project):  # noqa: F811
 
 @pytest.mark.expensive
 @pytest.mark.parametrize("system", ["moge"])
-def test_the_split_is_the_same_if_the_next_conversion_ends_early_too(project):  # noqa: F811
+def test_the_split_is_the_same_if_the_next_conversion_ends_early_too(project):
     project.add("a", count=8)
     trial = converting(project, 3, lambda: split_of(project))
     trial.disturb(Outage(trial.home, r"/in/a/depth/0006", 0))
@@ -161,7 +162,7 @@ def test_the_split_is_the_same_if_the_next_conversion_ends_early_too(project):  
 @pytest.mark.expensive
 @pytest.mark.parametrize("system", ["moge"])
 @pytest.mark.parametrize("option", one_of(["--overwrite", "--stride 2"], "--overwrite"))
-def test_a_held_out_frame_that_cannot_be_read_stays_held_out(option, project):  # noqa: F811
+def test_a_held_out_frame_that_cannot_be_read_stays_held_out(option, project):
     project.add("a", count=8)
     trial = converting(project, 3, lambda: split_of(project))
     words = "convert", project.source, project.out, "--val", 3, *option.split()

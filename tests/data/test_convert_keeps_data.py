@@ -16,11 +16,11 @@ import cv2
 import numpy as np
 import pytest
 import runs
-import test_known_sources
+from pi3_scenes import write_scannet
 from PIL import Image
 from repetitions import one_of
-from test_known_sources import ALL, OPTIONS, SPLITTING, relabel
-from test_pi3_data import write_scannet
+from sources import ALL, OPTIONS, SPLITTING, relabel
+from sources import project as project
 
 from common import options
 from common.files import disk, outputs
@@ -31,7 +31,6 @@ from common.run_data import Opened
 from moge.tools import _lists
 from moge.tools import data as moge_tool
 
-project = test_known_sources.project
 HOLD = (
     "import fcntl, sys; f = open(sys.argv[1], 'a'); fcntl.flock(f, 2); print(flush=True); input()"
 )

@@ -8,19 +8,17 @@ from unittest import mock
 
 import pytest
 import runs
-import test_known_sources
 from failing_disk import FAULTS, Breakdown, breakdowns
 from repetitions import one_of
+from sources import ALL, Project, refusal, relabel
+from sources import project as project
 from test_convert_keeps_data import with_systems
 from test_io_errors import files_in
-from test_known_sources import ALL, Project, refusal, relabel
 from test_set_aside import cut, lost, samples_in
 
 from common.files import storage
 from common.files.outputs import Outputs
 from stereo.readers import list_pairs
-
-project = test_known_sources.project
 
 
 def shown(project: Project) -> dict[str, bytes]:

@@ -16,20 +16,11 @@ import pytest
 import runs
 from boards import logged
 from repetitions import long_only
+from sources import ALL, OPTIONS
+from sources import project as project
 from systems import SYSTEMS, tiny_data
-from test_known_sources import ALL, OPTIONS, project  # noqa: F401
-from test_links import (
-    LISTING,
-    age,
-    check,
-    link,
-    packed,
-    split_of,
-    tool,
-    trained,
-    write_scenes,
-    write_split,
-)
+from test_links import LISTING, age, check, link, packed, split_of, tool, trained, write_scenes
+from test_links import write_split
 
 from common import hub, source
 from common.files import index
@@ -146,7 +137,7 @@ def test_moge_keeps_the_split_of_denied_scenes(private, tmp_path):
 
 
 @pytest.mark.parametrize("system", ALL)
-def test_convert_keeps_the_samples_of_a_denied_source(system, project):  # noqa: F811
+def test_convert_keeps_the_samples_of_a_denied_source(system, project):
     project.add("a", "b")
     project.convert(val=0)
     before = project.contents()
@@ -157,7 +148,7 @@ def test_convert_keeps_the_samples_of_a_denied_source(system, project):  # noqa:
 
 
 @pytest.mark.parametrize("system", ["lbm", "moge", "pi3", "mvdiff"])  # stereo takes one source
-def test_a_colleagues_private_source_is_not_missing(project, tmp_path):  # noqa: F811
+def test_a_colleagues_private_source_is_not_missing(project, tmp_path):
     project.add("a")
     project.convert(val=0)
     before = project.contents()

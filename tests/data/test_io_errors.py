@@ -15,11 +15,12 @@ from failing_disk import Disk, Trial
 from hypersim_scenes import CAMERAS, ORIENTATIONS, SPLIT, distance_file, write_scene
 from open_scenes import SIZE, write_omega, write_wai
 from pi3_downloads import co3d_viewpoint, put
+from public_trees import scannet, tartanair
+from sources import ALL, OPTIONS, relabel, write_source
+from sources import project as project
 from stereo_trees import forms, random_pair
 from stereo_trees import put as put_label
-from test_known_sources import ALL, OPTIONS, project, relabel, write_source  # noqa: F401
 from test_links import link, write_scenes
-from test_public_trees import scannet, tartanair
 
 from common.files import index
 from common.tools import commands

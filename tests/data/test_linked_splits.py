@@ -5,7 +5,7 @@ import re
 import shutil
 
 import pytest
-from test_known_sources import ALL
+from sources import ALL
 from test_links import LISTING, age, link, pack_and_delete, packed, tool, trained, write_scenes
 
 from common.files import index

@@ -11,8 +11,9 @@ import pytest
 import runs
 from PIL import Image
 from repetitions import LARGEST, all_but
+from sources import ALL, write_source
+from sources import project as project
 from stereo_trees import put
-from test_known_sources import ALL, project, write_source  # noqa: F401
 
 from common.files import storage
 from common.files.depth import write_depth
@@ -329,7 +330,7 @@ def test_moge_keeps_the_split_of_absent_scenes(tmp_path):
 
 
 @pytest.mark.parametrize("system", ALL)
-def test_convert_neither_repeats_nor_loses_linked_sources(project, tmp_path):  # noqa: F811
+def test_convert_neither_repeats_nor_loses_linked_sources(project, tmp_path):
     project.add("b", "c", "d")
     store = (project.source / "c").rename(tmp_path / "store")
     link(tmp_path, {"in/c": "store"})

@@ -15,18 +15,17 @@ from unittest import mock
 import pytest
 import runs
 import test_changing_data
-import test_known_sources
+from pi3_walks import walk, write_colmap
 from repetitions import long_only
+from sources import ALL, OPTIONS, Project, relabel
+from sources import project as project
 from test_changing_data import RELEASED, find_archive
 from test_convert_keeps_data import with_systems
-from test_known_sources import ALL, OPTIONS, Project, relabel
-from test_pi3_own import walk, write_colmap
 
 from common.files import storage
 from common.files.outputs import InTheWay, Stage
 from lbm.readers import load_pickle
 
-project = test_known_sources.project
 ASIDE = ".set_aside"
 
 

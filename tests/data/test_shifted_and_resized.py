@@ -5,8 +5,8 @@ import numpy as np
 import pytest
 import test_depth_of_other_shape as shapes
 from open_scenes import write_omega
+from pi3_scenes import write_folder
 from runs import call
-from test_pi3_data import write_folder
 
 from moge.tools import data as moge_tool
 from pi3.readers import find_reader

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
+from pi3_walks import walk, write_sequence
 from runs import script
-from test_pi3_own import walk, write_sequence
 
 
 class Case(NamedTuple):

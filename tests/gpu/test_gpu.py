@@ -10,11 +10,11 @@ import sys
 from functools import partial
 from unittest.mock import MagicMock
 
+import fine_tunings
 import forks
 import numpy as np
 import pytest
 import runs
-import test_fine_tuning
 import test_notebook
 import test_readme
 import test_small
@@ -24,7 +24,7 @@ from pretended_gpu import CARDS
 from repetitions import long_only
 from runs import checkpoint, difference, log_of, metrics, run
 from systems import NAMES, SYSTEMS, tiny_data
-from test_export import list_files, picture
+from tiny_exports import list_files, picture
 
 from common.images import write_image
 from common.tools.onnx import OnnxFile
@@ -156,8 +156,8 @@ def test_two_ranks(name, train, tmp_path):
 def test_fine_tuning_with_replay_and_lora(name, card, tmp_path, tmp_path_factory):
     data = tiny_data(tmp_path_factory, name)
     words = [f"{name}/train.py", "--config", f"{name}/configs/own.yaml", "--init", "small"]
-    words += test_fine_tuning.DATA[name].replace("{}", str(data)).split()
-    words += test_fine_tuning.SHORT.split()
+    words += fine_tunings.DATA[name].replace("{}", str(data)).split()
+    words += fine_tunings.SHORT.split()
     words += ["accumulation=1", "max_steps=2", "amp=on", "lora=2", "data.replay=0.5"]
     words += ["compile=off"] if name == "lbm" else []
     shutil.copytree(data, tmp_path / "replay")  # as if generated before

@@ -13,7 +13,7 @@ from runs import run
 from systems import tiny_data
 from test_gpu import INFER
 from test_laptops import EVALUATION
-from test_pi3_model import X_SIZES, tiny_x
+from tiny_pi3 import X_SIZES, tiny_x
 from torch import nn
 from torch.utils._python_dispatch import TorchDispatchMode
 

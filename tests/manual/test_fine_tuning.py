@@ -11,6 +11,7 @@ import pytest
 import runs
 import systems
 import torch
+from fine_tunings import DATA, SHORT
 from repetitions import LARGEST, one_of
 
 from bench import finetune
@@ -20,17 +21,6 @@ from lbm.readers import load_pickle
 from lbm.tools import data as lbm_data
 from stereo.readers import list_pairs
 from stereo.tools import data as stereo_data
-
-DATA = {  # options that name the data of tests/support/systems.py
-    "lbm": "data.root={}/movi_f val.root={}/tapvid_davis.pkl data.frames=2 data.points=8",
-    "stereo": "data.datasets.0.path={}/train val.iters=1 train_iters=1",
-    "moge": "data.datasets.0.path={}",
-    "pi3": "data.tartanair.root={} data.tartanair.test_root={}/val data.weights.tartanair=1"
-    " data.weights.folder=0 val.samples.folder=0 val.samples.tartanair=1 val.image_num=2"
-    " data.image_num_range=[2,2]",
-    "mvdiff": "data.root={} val.objects=1 val.steps=1",
-}
-SHORT = "workers=0 log_every=1 batch_size=2 data.check=false val.keep=off val.drawn=1"
 
 
 @pytest.mark.expensive

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 import torch
 from runs import section
-from test_export import MOGE_V1, MOGE_V2, PI3, STEREO
+from tiny_exports import MOGE_V1, MOGE_V2, PI3, STEREO
 
 from common import hub
 from moge.model import MoGeV1, MoGeV2

@@ -10,11 +10,11 @@ import pi3_downloads
 import pytest
 import torch
 from manual_runs import in_one_process, run_manual, zip_up
+from pi3_scenes import small_scenes, write_co3d, write_folder, write_scannet
+from pi3_walks import walk, write_colmap
 from repetitions import repetition
 from runs import manual_commands
-from test_pi3_data import small_scenes, write_co3d, write_folder, write_scannet
-from test_pi3_own import walk, write_colmap
-from test_pi3_train import NET, WIDTHS
+from tiny_pi3 import NET, WIDTHS
 from videos import make_video
 
 from pi3.model import Pi3, Pi3X

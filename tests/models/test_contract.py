@@ -29,10 +29,10 @@ from numpy.testing import assert_equal
 from PIL import Image
 from repetitions import one_of, repetition
 from runs import QUICK_START, ROOT, difference, run
-from test_classes import HEAD
 from test_common_io import png
-from test_pi3_model import X_SIZES, tiny_x
+from tiny_pi3 import X_SIZES, tiny_x
 from torch.testing import assert_close
+from user_classes import HEAD
 
 from common.files.images import image_size, read_image
 from lbm import baselines as lbm_baselines

@@ -8,7 +8,8 @@ import pytest
 import torch
 from repetitions import repetition
 from runs import call, metrics, same_end, script
-from test_moge_train import TINY, V1, images  # noqa: F401 - a fixture
+from test_moge_train import TINY, V1
+from test_moge_train import images as images
 from torch.utils.data import default_collate
 
 from moge import eval, loss, model, vis_data, weights
@@ -90,7 +91,7 @@ def Changed():
 
 
 @pytest.fixture
-def write(images, tmp_path):  # noqa: F811
+def write(images, tmp_path):
     def write(change: str = "{}") -> Path:
         path = tmp_path / "my_data.py"
         path.write_text(CLASSES.format(root=str(images), change=change))
@@ -121,7 +122,7 @@ def scores(out: Path, *words: str | Path) -> dict[str, float]:
 
 
 @repetition  # of test_lbm_own_class.py: a class trains, validates and resumes as its files do
-def test_a_class_gives_the_losses_and_scores_of_its_files(file, images, tmp_path):  # noqa: F811
+def test_a_class_gives_the_losses_and_scores_of_its_files(file, images, tmp_path):
     train(tmp_path / "files", images, held_out(images))
     output = train(tmp_path / "class", f"{file}:Files", held_out(f"{file}:held_out"))
     ours, theirs = metrics(tmp_path / "class"), metrics(tmp_path / "files")
@@ -157,7 +158,7 @@ def test_further_keys_follow_the_image_and_change_nothing_else(file):
         assert sample["text"] == f"text {int(sample['number'])}"
 
 
-def test_a_mixture_has_all_keys_in_a_loader_of_the_users(file, images, capsys):  # noqa: F811
+def test_a_mixture_has_all_keys_in_a_loader_of_the_users(file, images, capsys):
     section = section_of(images, image_sizes=[[56, 42]])
     section["datasets"] += section_of(f"{file}:Segmented")["datasets"]
     dataset = MoGeDataset(section)
@@ -170,7 +171,7 @@ def test_a_mixture_has_all_keys_in_a_loader_of_the_users(file, images, capsys): 
 @pytest.mark.expensive
 def test_further_keys_reach_loss_network_validation_and_drawing(
     file,
-    images,  # noqa: F811
+    images,
     tmp_path,
     monkeypatch,
 ):
@@ -215,7 +216,7 @@ def test_further_keys_reach_loss_network_validation_and_drawing(
 
 
 @pytest.mark.slow
-def test_replay_keep_and_a_resume_with_other_workers(file, images, tmp_path):  # noqa: F811
+def test_replay_keep_and_a_resume_with_other_workers(file, images, tmp_path):
     sets = [{"path": f"{file}:Broken", "label_type": "synthetic", "weight": 3}]
     sets += [{"path": str(images), "label_type": "synthetic"}]
     words = [f"data.datasets={json.dumps(sets)}", held_out(images), "val.first=true"]
@@ -231,7 +232,7 @@ def test_replay_keep_and_a_resume_with_other_workers(file, images, tmp_path):  #
 
 
 @repetition  # of test_stereo_own_class.py: weights never import the class
-def test_weights_and_runs_never_import_the_class(file, images, tmp_path):  # noqa: F811
+def test_weights_and_runs_never_import_the_class(file, images, tmp_path):
     run = tmp_path / "run"
     train(run, f"{file}:Files", steps=1)
     # Another file, which this process has not imported

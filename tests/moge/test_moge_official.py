@@ -5,7 +5,8 @@ import json
 import pytest
 import torch
 from runs import ROOT, metrics, script
-from test_moge_train import SMALL, V1, V2, images  # noqa: F401 - a fixture
+from test_moge_train import SMALL, V1, V2
+from test_moge_train import images as images
 
 from common import config
 from moge import options as command_line
@@ -48,7 +49,7 @@ def test_both_layouts_give_the_same_config(name, parse):
 
 
 @pytest.mark.expensive
-def test_both_layouts_train_to_the_same_losses(images, tmp_path):  # noqa: F811
+def test_both_layouts_train_to_the_same_losses(images, tmp_path):
     (tmp_path / "today.json").write_text(json.dumps(regrouped("tiny.yaml")))
     words = [*SMALL.split(), "--model", json.dumps(V1), "--data.datasets.0.path", images]
     words += ["--max_steps", "3", "--workers", "0"]

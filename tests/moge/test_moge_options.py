@@ -6,7 +6,8 @@ import pytest
 import torch
 import yaml
 from runs import ROOT, checkpoint, metrics, script
-from test_moge_train import TINY, V2, images  # noqa: F401 - a fixture
+from test_moge_train import TINY, V2
+from test_moge_train import images as images
 
 from common import config, optim
 from common.command_line import refuse_idle
@@ -121,7 +122,7 @@ WAITING = {"type": "LambdaLR", "params": {"lr_lambda": ["1", "max(0, epoch - 100
         (["--lr", "1e-5", "--encoder_lr", "1e-3", "--lora", "2"], "optimizer.params.0.lr"),
     ],
 )
-def test_a_rate_that_would_be_ignored_is_refused(words, named, images, tmp_path):  # noqa: F811
+def test_a_rate_that_would_be_ignored_is_refused(words, named, images, tmp_path):
     output = script(*TINY, "--data", images, "--workspace", tmp_path / "run", *words, code=2)
     assert named in output.splitlines()[-1] and not (tmp_path / "run").exists()
 
@@ -144,7 +145,7 @@ def test_lora_has_its_own_rate_and_follows_a_typed_one(version_2):
 
 
 @pytest.mark.expensive
-def test_lora_learns_more_than_at_the_encoders_rate(images, tmp_path):  # noqa: F811
+def test_lora_learns_more_than_at_the_encoders_rate(images, tmp_path):
     def gain(name: str, *more: str) -> float:
         words = [*OWN, *SHORT, "--init", "small", "--data", images, "--lora", 8, "--overfit"]
         script("moge/train.py", *words, "--steps", 10, "--workspace", tmp_path / name, *more)
@@ -155,7 +156,7 @@ def test_lora_learns_more_than_at_the_encoders_rate(images, tmp_path):  # noqa: 
 
 
 @pytest.mark.expensive
-def test_a_resume_that_omits_the_rate_is_refused(images, tmp_path):  # noqa: F811
+def test_a_resume_that_omits_the_rate_is_refused(images, tmp_path):
     words = [*TINY, "--data", images, "--workspace", tmp_path, "--workers", 0]
     script(*words, "--lr", "1e-5", "--max_steps", 1)
     assert "optimizer.params.0.lr" in script(*words, "--max_steps", 2, code=2).splitlines()[-1]
@@ -163,7 +164,7 @@ def test_a_resume_that_omits_the_rate_is_refused(images, tmp_path):  # noqa: F81
 
 
 @pytest.mark.expensive
-def test_the_average_of_a_short_run_follows_its_weights(images, tmp_path):  # noqa: F811
+def test_the_average_of_a_short_run_follows_its_weights(images, tmp_path):
     words = [*TINY, "--data", images, "--workspace", tmp_path, "--workers", 0, "--steps", 8]
     script(*words, "--save_every", 1, "--keep_last", 0)
     name = "head.projects.0.weight"

@@ -5,10 +5,10 @@ import json
 import numpy as np
 import pytest
 import torch
+from pi3_walks import walk, write_sequence
 from repetitions import long_only, repetition
 from runs import ROOT, checkpoint, metrics, script
-from test_pi3_own import walk, write_sequence
-from test_pi3_train import NET
+from tiny_pi3 import NET
 
 from common import data
 from pi3 import agreement, train

@@ -6,7 +6,8 @@ import pytest
 import torch
 import torch._functorch.config
 import torch.nn.functional as F
-from test_pi3_model import compare, gradients_of, tiny
+from test_pi3_model import compare, gradients_of
+from tiny_pi3 import tiny
 from torch._dynamo.testing import CompileCounter
 
 from pi3.dataset import plan

@@ -5,13 +5,13 @@ import json
 import numpy as np
 import pytest
 import street
+from pi3_scenes import write_co3d
 from runs import ROOT, call, script
 from scipy.spatial.transform import Rotation
-from test_pi3_data import write_co3d
 from test_pi3_exact import Drive, Result, run
 from test_pi3_files import DEPTH, METRES, K, write_small
 from test_pi3_outputs import capture, convert, photos
-from test_pi3_train import NET
+from tiny_pi3 import NET
 
 from common.images import read_image
 from common.verdict import Finding

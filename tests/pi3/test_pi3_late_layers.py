@@ -12,7 +12,7 @@ import torch
 from numpy.testing import assert_equal
 from repetitions import long_only
 from runs import difference
-from test_pi3_model import X_SIZES, tiny_x
+from tiny_pi3 import X_SIZES, tiny_x
 
 from pi3 import weights
 

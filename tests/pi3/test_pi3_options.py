@@ -5,9 +5,9 @@ import shlex
 import shutil
 
 import pytest
+from pi3_walks import walk, write_sequence
 from runs import ROOT, metrics, script
-from test_pi3_own import walk, write_sequence
-from test_pi3_train import NET
+from tiny_pi3 import NET
 
 from pi3.options import complete, parse
 

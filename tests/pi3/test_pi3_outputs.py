@@ -6,10 +6,10 @@ import shutil
 
 import numpy as np
 import pytest
+from pi3_scenes import write_scannet
 from runs import call, script
-from test_pi3_data import write_scannet
 from test_pi3_files import write_small
-from test_pi3_train import NET
+from tiny_pi3 import NET
 
 from common.images import read_image, write_image
 from common.verdict import Finding

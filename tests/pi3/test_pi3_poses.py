@@ -7,10 +7,10 @@ import shutil
 import numpy as np
 import pytest
 import torch
+from pi3_walks import walk, write_colmap
 from repetitions import repetition
 from runs import generated, metrics, script, section
 from test_pi3_loss import WEIGHTS, make_batch, prediction
-from test_pi3_own import walk, write_colmap
 
 from common import data
 from common.images import write_image

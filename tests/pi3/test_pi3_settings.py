@@ -8,11 +8,11 @@ from unittest import mock
 import numpy as np
 import pytest
 import torch
+from pi3_walks import walk, write_sequence
 from repetitions import repetition
 from runs import ROOT, checkpoint, log_of, metrics, script
 from test_pi3_class import SOURCE, fit
-from test_pi3_own import walk, write_sequence
-from test_pi3_train import WIDTHS
+from tiny_pi3 import WIDTHS
 
 from common.tensors import read_metadata, save_safetensors
 from common.weights import read_weights

@@ -12,18 +12,10 @@ import numpy as np
 import pytest
 import torch
 from boards import accumulated
+from pi3_scenes import small_scenes, write, write_folder
 from repetitions import repetition
-from runs import (
-    ROOT,
-    checkpoint,
-    log_of,
-    metrics,
-    once,
-    run,
-    run_until_sigterm,
-    same_end,
-)
-from test_pi3_data import small_scenes, write, write_folder
+from runs import ROOT, checkpoint, log_of, metrics, once, run, run_until_sigterm, same_end
+from tiny_pi3 import NET, WIDTHS
 from torch import nn
 
 from common import data, dist
@@ -43,10 +35,6 @@ from pi3.nets.segformer import SegFormer
 from pi3.readers import RGBDFolder, TartanAir
 from pi3.training.validation import depth_pairs, pose_scores, summary, truth_of
 
-WIDTHS = {"enc_dim": 48, "enc_depth": 1, "enc_heads": 3, "dec_dim": 48, "dec_depth": 2}
-WIDTHS |= {"dec_heads": 3, "head_dim": 48, "head_depth": 1, "head_heads": 3, "point_out": 32}
-WIDTHS |= {"camera_dim": 32, "pos_img_size": 28}
-NET = [f"model.{name}={value}" for name, value in WIDTHS.items()]
 SMALL = [*NET, "batch_size=6", "val.samples.tartanair=0", "val.image_num=2", "log_every=1"]
 SMALL += ["workers=1", "vis_every=0", "validate_every=0", "load_vggt=false", "data.check=false"]
 

@@ -10,7 +10,7 @@ import runs
 import torch
 from repetitions import one_of
 from scipy.spatial.transform import Rotation
-from test_export import PI3
+from tiny_exports import PI3
 
 from pi3 import export
 from pi3.inference.chunks import most_images

@@ -6,13 +6,13 @@ import numpy as np
 import pytest
 import street
 import torch
+from pi3_scenes import small_scenes
+from pi3_walks import walk, write_sequence
 from repetitions import long_only
 from runs import ROOT, metrics, run, same_end, script
 from scipy.sparse.csgraph import connected_components
 from scipy.spatial.transform import Rotation
-from test_pi3_data import small_scenes
 from test_pi3_labels import own, write_frames
-from test_pi3_own import walk, write_sequence
 from test_pi3_settings import X_WIDTHS, save_x
 
 from common import data

@@ -13,7 +13,7 @@ from pathlib import Path
 from make import HERE, hide_paths, run
 
 sys.path[:0] = [str(HERE.parents[1]), str(HERE.parent / "support"), str(HERE.parent / "data")]
-from test_changing_data import SYSTEMS
+from changing_sources import SYSTEMS
 
 
 def main(checkout: str, version: str) -> None:

@@ -53,7 +53,7 @@ def write_set(layout: str, root: Path) -> None:
     import hypersim_scenes
     import open_scenes
     import pi3_downloads
-    from test_large_sets import add_scenes
+    from large_sets import add_scenes
 
     (root / ".index").mkdir(parents=True)
     if layout == "tapvid":

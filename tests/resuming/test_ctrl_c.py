@@ -2,8 +2,6 @@
 scripts press it themselves, so that it comes at a known step.
 """
 
-# ruff: noqa: F811 - the fixtures of labs.py
-
 import os
 import signal
 
@@ -11,7 +9,7 @@ import forks
 import pytest
 import runs
 from edits import Edited, each, only, same_state
-from labs import lab  # noqa: F401
+from labs import lab as lab
 from repetitions import long_only, one_of, repetition
 from runs import once
 

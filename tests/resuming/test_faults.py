@@ -5,15 +5,12 @@ each promise by the smallest of the trainers, and by others where it depends on 
 show everything by all. docs/troubleshooting.md lists the faults.
 """
 
-# ruff: noqa: F811 - the fixtures of labs.py
-
 import json
 import math
 import os
 import re
 import shutil
 import signal
-import sys
 import time
 
 import forks
@@ -21,17 +18,17 @@ import pytest
 import runs
 import torch
 from edits import each, only
-from labs import FP16, STEPS, curve, lab, logged, samples, straight  # noqa: F401
+from kill import drill
+from labs import FP16, STEPS, curve, logged, samples
+from labs import lab as lab
+from labs import straight as straight
+from long import is_flat, long_run
 from repetitions import long_only
-from runs import ROOT, checkpoint, difference, metrics
+from runs import checkpoint, difference, metrics
 from systems import NAMES
 
 from common import config
 from common.weights import read_weights
-
-sys.path.insert(0, str(ROOT / "tests" / "stress"))
-from kill import drill
-from long import is_flat, long_run
 
 expensive = pytest.mark.expensive
 shared = each("pi3", repeated=())  # for what is the same code in all five

@@ -6,8 +6,8 @@ from importlib import import_module
 import pytest
 import runs
 from runs import ROOT
+from stored_runs import HERE, check_third_step, stored_run
 from systems import NAMES
-from test_released import HERE, check_third_step, stored_run
 
 from common import config
 from common.checkpoint import steps_in

@@ -1,7 +1,5 @@
 """Ranks on several machines: each is a process in a folder of its own, without torchrun."""
 
-# ruff: noqa: F811 - the fixtures of labs.py
-
 import re
 import shutil
 import signal
@@ -12,7 +10,9 @@ import pytest
 import runs
 import torch
 from edits import each, only
-from labs import STEPS, lab, straight  # noqa: F401
+from labs import STEPS
+from labs import lab as lab
+from labs import straight as straight
 from runs import ROOT
 
 pytestmark = pytest.mark.expensive

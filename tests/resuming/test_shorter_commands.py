@@ -4,10 +4,10 @@ the rules in detail.
 
 import pytest
 import runs
+from fine_tunings import DATA
 from repetitions import long_only, one_of
 from systems import NAMES, tiny_data
-from test_fine_tuning import DATA
-from test_run_sequences import files_in
+from trivial_runs import files_in
 
 pytestmark = pytest.mark.expensive
 

@@ -1,7 +1,5 @@
 """The mistakes that hand-written training loops are known for, looked for in each of the five."""
 
-# ruff: noqa: F811 - the fixtures of labs.py
-
 import json
 import math
 import shutil
@@ -10,7 +8,9 @@ import pytest
 import runs
 import torch
 from edits import each, same_state
-from labs import FP16, SCALE, STEPS, Lab, curve, lab, moved, progress, rows, straight  # noqa: F401
+from labs import FP16, SCALE, STEPS, Lab, curve, moved, progress, rows
+from labs import lab as lab
+from labs import straight as straight
 from runs import checkpoint, difference, once
 from systems import SYSTEMS
 

@@ -1,7 +1,5 @@
 """What takes long is no hang. test_faults.py has the hangs; faults.spend lets time pass."""
 
-# ruff: noqa: F811 - the fixtures of labs.py
-
 import os
 import signal
 import time
@@ -9,7 +7,7 @@ import time
 import pytest
 import runs
 from edits import each, only
-from labs import lab  # noqa: F401
+from labs import lab as lab
 
 from common import watch
 from common.stop import Stop

@@ -4,7 +4,7 @@ import copy
 
 import pytest
 import torch
-from test_launches import in_one_process, program
+from imagined_runs import in_one_process, program
 from torch import nn
 
 from stereo.model import FoundationStereo

@@ -30,8 +30,8 @@ import pytest
 import torch
 import torch.nn.functional as F
 from seeds import seeded
-from test_moge_model import V1, V2
-from test_pi3_model import SIZES, X_SIZES, tiny_x
+from tiny_moge import V1, V2
+from tiny_pi3 import SIZES, X_SIZES, tiny_x
 from torch import nn
 from torch.testing import assert_close
 from torch.utils._pytree import tree_leaves, tree_map

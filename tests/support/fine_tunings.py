@@ -57,3 +57,15 @@ def inferred(name: str, weights, **options) -> dict[str, np.ndarray]:
     found = model.infer(inputs) if name == "pi3" else model.infer(*inputs)
     found = found if isinstance(found, dict) else {"disparity": found}
     return {key: np.asarray(value) for key, value in found.items()}
+
+
+DATA = {  # options that name the data of tests/support/systems.py
+    "lbm": "data.root={}/movi_f val.root={}/tapvid_davis.pkl data.frames=2 data.points=8",
+    "stereo": "data.datasets.0.path={}/train val.iters=1 train_iters=1",
+    "moge": "data.datasets.0.path={}",
+    "pi3": "data.tartanair.root={} data.tartanair.test_root={}/val data.weights.tartanair=1"
+    " data.weights.folder=0 val.samples.folder=0 val.samples.tartanair=1 val.image_num=2"
+    " data.image_num_range=[2,2]",
+    "mvdiff": "data.root={} val.objects=1 val.steps=1",
+}
+SHORT = "workers=0 log_every=1 batch_size=2 data.check=false val.keep=off val.drawn=1"

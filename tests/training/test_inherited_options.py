@@ -10,7 +10,7 @@ import systems
 import torch
 from fine_tunings import fine_tune
 from short_runs import Started
-from test_moge_model import V2
+from tiny_moge import V2
 
 from common import config
 from common.weights import read_weights

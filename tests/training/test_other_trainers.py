@@ -16,7 +16,7 @@ from repetitions import one_of
 from runs import ROOT, script
 from short_runs import start
 from systems import SYSTEMS, tiny_data
-from test_run_sequences import home  # noqa: F401
+from trivial_runs import home as home
 
 import lbm.weights
 import stereo.options
@@ -120,7 +120,7 @@ def train_trivially(folder: Path, **options) -> trivial.Outcome:
 
 
 @pytest.mark.parametrize("state", ["checkpoint", "checkpoint-500", "ckpts/checkpoint_7"])
-def test_a_run_of_another_trainer_is_kept(state, home):  # noqa: F811
+def test_a_run_of_another_trainer_is_kept(state, home):
     file = home / "run" / state / "optimizer.bin"
     file.parent.mkdir(parents=True)
     file.write_bytes(b"moments")
@@ -129,7 +129,7 @@ def test_a_run_of_another_trainer_is_kept(state, home):  # noqa: F811
     assert file.read_bytes() == b"moments"
 
 
-def test_a_run_that_starts_from_a_checkpoints_file_continues_it(home):  # noqa: F811
+def test_a_run_that_starts_from_a_checkpoints_file_continues_it(home):
     train_trivially(home)
     options = {"checkpoint": "run/checkpoint/00000002.pt", "workspace": "second", "max_steps": 4}
     second = train_trivially(home, **options)
