@@ -1,4 +1,4 @@
-"""Keep a set that `convert` of a released version has written, for test_changing_data.py.
+"""Keep a set that `convert` of a released version has written, for tests/stored.
 
 python tests/released/converted.py CHECKOUT VERSION
 

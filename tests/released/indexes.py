@@ -1,4 +1,4 @@
-"""Keep the index that each reader of a released version writes, for test_released_indexes.py.
+"""Keep the index that each reader of a released version writes, for tests/stored.
 
 python tests/released/indexes.py CHECKOUT VERSION
 

@@ -1,4 +1,4 @@
-"""Keep the folders that the commands of a released version write, for test_writing_commands.py.
+"""Keep the folders that the commands of a released version write, for tests/data.
 
 python tests/released/results.py CHECKOUT VERSION [SYSTEM ...]       after make.py, which see
 
