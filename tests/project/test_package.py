@@ -6,11 +6,12 @@ import argparse
 import json
 import runpy
 import shutil
+import subprocess
 from pathlib import Path
 
 import pytest
-from package import environment, use, wheel
-from runs import ROOT, log_of, run
+from package import environment, repository, use, wheel
+from runs import ENV, ROOT, log_of, run
 
 DATA = ROOT / "tests" / "released" / "data"
 TRAINING = {
@@ -114,7 +115,7 @@ def fine_tuning(tmp_path: Path) -> list[str]:
 
 @pytest.mark.expensive
 def test_a_wheel_works_beside_other_packages(tmp_path):
-    """With today's commands, old ones, and its own synth. One process imports PyTorch for all."""
+    """With its own synth. One process imports PyTorch for all."""
     python = environment(tmp_path / "env", wheel(tmp_path))
     pairs = shutil.copytree(DATA / "stereo" / "train", tmp_path / "pairs")
     first = [["-c", PYTHON]]
@@ -194,7 +195,14 @@ def test_every_script_does():
 @pytest.mark.slow
 @pytest.mark.parametrize("source", ["git", "wheel"])
 def test_all_systems_work_from_the_package(source, tmp_path):
-    """Long form: from the address that a user types, and from a wheel."""
-    place = wheel(tmp_path) if source == "wheel" else f"git+file://{ROOT}"
+    """Long form: from a git URL, and from a wheel. Each also trains on two processes."""
+    place = wheel(tmp_path) if source == "wheel" else repository(tmp_path / "repository")
     python = environment(tmp_path / "env", place)
     check(python, tmp_path / "place", *map(tuple, (TRAINING, INFERENCE, EVALUATION)))
+
+    words = "-m torch.distributed.run --standalone --nproc_per_node 2 -m trainers3d.moge.train"
+    words += " --config moge/configs/tiny.yaml workspace=two max_steps=1 workers=0 vis_every=0 "
+    words += TRAINING["moge"].format(data=tmp_path / "data")
+    subprocess.run([python, *words.split()], cwd=tmp_path / "place", env=ENV, check=True)
+    assert "; 2 processes" in log_of(tmp_path / "place" / "two")
+    assert (tmp_path / "place" / "two" / "checkpoint" / "00000001.pt").exists()

@@ -279,6 +279,32 @@ def kill_all(pid: int) -> None:
             os.kill(member, signal.SIGKILL)
 
 
+STARTED: list["Run"] = []  # by the current test
+
+
+def end_all() -> None:
+    """Kill the scripts of the current test, and all programs that have inherited this process's
+    TEST_PROCESS: those whose parent has ended too.
+    """
+    for run in STARTED:
+        if run.running():
+            run.kill()
+    while pids := marked(f"TEST_PROCESS={os.getpid()}".encode()):  # they may still multiply
+        for pid in pids:
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+
+
+def marked(variable: bytes) -> list[int]:
+    """The processes that were started with this NAME=VALUE in their environment."""
+    pids = []
+    for file in Path("/proc").glob("[0-9]*/environ"):
+        with suppress(OSError):  # gone meanwhile, or another user's
+            if variable in file.read_bytes().split(b"\0"):
+                pids.append(int(file.parent.name))
+    return pids
+
+
 class Run:
     """A running script: `pid`, `running()`, `output()`, `end()`, `kill()`."""
 
@@ -333,7 +359,7 @@ def variables(gpu: str | None) -> dict[str, str]:
 
 def connect(gpu: str | None = None) -> socket.socket:
     """To the server, which the first that asks for it starts."""
-    env = os.environ | variables(gpu)
+    env = os.environ | variables(gpu) | {"TEST_PROCESS": ""}  # it serves the others too
     if gpu:  # Triton is imported there, and can only interpret kernels if it knew so then
         env["TRITON_INTERPRET"] = "1"
     address = env["FORK_SERVER"]
@@ -388,7 +414,8 @@ def start(
     }
     connection = connect(gpu)
     connection.sendall(json.dumps(job).encode() + b"\n")
-    return Run(connection, output)
+    STARTED.append(Run(connection, output))
+    return STARTED[-1]
 
 
 OF_TORCHRUN = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "MASTER_ADDR", "MASTER_PORT")

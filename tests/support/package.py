@@ -62,6 +62,16 @@ def wheel(folder: Path) -> Path:
     return next(folder.glob("*.whl"))
 
 
+def repository(folder: Path) -> str:
+    """The address of a complete repository of the sources. The checkout itself may be shallow, and
+    then git 2.39 answers pip's partial clone by starting processes without end.
+    """
+    git = ["git", "-C", source_copy(folder), "-c", "user.name=test", "-c", "user.email=test@test"]
+    for words in ("init", "add --all --force", "commit --no-gpg-sign --no-verify -m sources"):
+        subprocess.run([*git, *words.split()], check=True, capture_output=True)
+    return f"git+{folder.as_uri()}"
+
+
 def source_copy(folder: Path) -> Path:
     """What git knows of the repository: setuptools writes beside the sources."""
     listed = ["git", "ls-files", "--cached", "--others", "--exclude-standard", "-z"]
