@@ -2,11 +2,15 @@
 and a loop that skips batches or leaves early still saves.
 """
 
+from importlib import import_module
+
 import pytest
 from edits import Edited, each, only
-from runs import difference, metrics
+from runs import call, difference, log_of, metrics
 from short_runs import NARROW
+from short_runs import tiny as tiny
 from systems import NAMES
+from torch import nn
 
 from common import checkpoint
 
@@ -106,6 +110,23 @@ def test_a_loss_of_the_head_that_is_not_finite_skips_both_optimizers(trainer):
 
 
 # ------------------------------------------------------------------------------ own parts
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_a_head_without_a_loss_is_named_unless_it_is_frozen(name, tiny, monkeypatch):
+    trainer = import_module(f"{name}.train")
+
+    def with_heads(*arguments, build_model=trainer.build_model):
+        model = build_model(*arguments)
+        model.spare_head = nn.Linear(1, 1)
+        model.frozen_head = nn.Linear(1, 1).requires_grad_(False)
+        return model
+
+    monkeypatch.setattr(trainer, "build_model", with_heads)
+    assert call(trainer.main, *tiny.words(name)[1:]) == 0
+    (warning,) = [line for line in log_of(tiny.workspace).splitlines() if "no gradient" in line]
+    assert " spare_head:" in warning and ", spare_head" not in warning  # and no other module
+
 
 OWN_LOADER = """
 def own_loader(read, plan, cfg, log):

@@ -4,11 +4,13 @@ parameter gets a gradient. See option_trials.py for the method.
 
 import json
 import re
+import shutil
 from fnmatch import fnmatchcase
 
 import pytest
 from option_trials import BASELINES, TRIALS, Bench
-from runs import section
+from repetitions import long_only
+from runs import ROOT, section
 from systems import NAMES
 
 from common import config, resume
@@ -131,6 +133,19 @@ def test_every_trainable_parameter_gets_a_gradient(name, options, bench, words_o
 
 # ------------------------------------------------------------------------------ all of own.yaml
 
+
+@pytest.mark.parametrize("preset", ["small", *long_only("base")])
+@pytest.mark.parametrize("name", ["mvdiff", *long_only("lbm", "stereo", "moge", "pi3")])
+def test_a_copied_own_yaml_and_a_runs_config_train_as_own_yaml(name, preset, bench, words_of):
+    words, own = words_of(f"{name}-{preset}"), f"{name}/configs/own.yaml"
+    usual = bench.train(words)
+    run = shutil.copytree(bench.folder / "run", bench.folder / f"{name}-{preset}")
+    assert len(usual.digests) == 2
+    assert bench.train([words[0], f"config={run}/config.yaml"]) == usual
+    copy = shutil.copy(ROOT / own, bench.folder)
+    assert bench.train([word.replace(own, copy) for word in words]) == usual
+
+
 COMMON = "init=small data=DATA data.replay=0"
 SHORT = {
     "lbm": "batch_size=1 data.frames=2 data.points=16 model.input_size=[64,64]",
@@ -152,7 +167,7 @@ NOT_TRIED = {
     "they name code, whose other options would have to change too": "*.function *.include"
     " *.exclude lr_scheduler.type loss.invalid data.pred_type",
     "they only matter for crops with too few labels": "data.min_points data.min_valid",
-    "they need other shapes or late points, as in test_whole_frame.py": "data.whole_frame"
+    "they need other shapes or late points": "data.whole_frame"
     " data.match_aspect data.late_points data.stretch_above",
     "they need views without depth or overlap, or a sensor's depth": "data.overlap"
     " data.still_cameras data.empty_views data.rough_normals",

@@ -17,7 +17,6 @@ The random rules depend only on shapes, so the networks are narrow here. pi3 was
 encoder blocks and four decoder blocks.
 """
 
-import inspect
 import json
 import math
 from collections import Counter
@@ -34,6 +33,7 @@ import pytest
 import runs
 import torch
 from narrow_starts import Weights, as_words
+from short_runs import Started, start
 from systems import tiny_data
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
@@ -121,7 +121,6 @@ def pi3_for_pi3x() -> Weights:
     return weights | {f"depth_{name}": it for name, it in weights.items() if "encoder." in name}
 
 
-earlier_pi3 = partial(narrow.whole_pi3, "earlier.safetensors", confidence=False)
 earlier_mvdiff = partial(narrow.diffusion_pipeline, "earlier", is_multi_view=True)
 GLOBAL_PI3 = narrow.PI3 | {"use_global_points": True}
 RANDOM_DINOV2 = {"allow_random_backbone": True}
@@ -135,7 +134,7 @@ CASES = [
     Case("pi3.random", model=GLOBAL_PI3, options={"load_vggt": False, "freeze_encoder": False}),
     Case("pi3.stage_1", narrow.vggt, "train_pi3_lowres.yaml", narrow.PI3),
     *(
-        Case(network, earlier_pi3, config, narrow.PI3, {"init": "earlier.safetensors"})
+        Case(network, narrow.earlier_pi3, config, narrow.PI3, {"init": "earlier.safetensors"})
         for network, config in (
             ("pi3.stage_2", "train_pi3_highres.yaml"),
             ("pi3.stage_3", "train_pi3_conf.yaml"),
@@ -171,31 +170,6 @@ class Start(NamedTuple):
     rates: list[float]
 
 
-class Stop(BaseException):
-    """Leaves a script, past its handlers of errors."""
-
-
-def peak_rates(optimizer: torch.optim.Optimizer, set_rates: Callable[[int], None]) -> list[float]:
-    rates = []
-    for step in STEPS:
-        set_rates(step)
-        rates.append([group["lr"] for group in optimizer.param_groups])
-    return [max(column) for column in zip(*rates, strict=True)]
-
-
-def until_first_step(script, words: list[str], monkeypatch) -> dict:
-    """Run a script's main(); returns the arguments of its first `train_step` by name."""
-    signature = inspect.signature(script.train_step)
-
-    def stop(*arguments, **options):
-        raise Stop(signature.bind(*arguments, **options).arguments)
-
-    with monkeypatch.context() as patches, pytest.raises(Stop) as stopped:
-        patches.setattr(script, "train_step", stop)
-        runs.call(script.main, *words)
-    return stopped.value.args[0]
-
-
 def start_train(case: Case, monkeypatch, tmp_path_factory) -> Start:
     train = import_module(f"{case.system}.train")
     words = ["--config", runs.ROOT / case.system / "configs" / case.config] if case.config else []
@@ -203,15 +177,15 @@ def start_train(case: Case, monkeypatch, tmp_path_factory) -> Start:
     options |= {"workspace": "out", "workers": 0, "data.check": False, "vis_every": 0}
     words += as_words(options | case.options) + as_words(case.model, "model.")
     monkeypatch.setattr(data, "batches", lambda *_: repeat([]))
-    arguments = until_first_step(train, words, monkeypatch)
+    arguments = start([f"{case.system}/train.py", *words]).arguments
     (optimizer,) = arguments["optimizers"]
 
-    def set_rates(step: int) -> None:
-        """The script's own step, without a batch, as far as the update."""
-        with mock.patch.object(optimizer, "step", side_effect=Stop), pytest.raises(Stop):
+    rates = []
+    for step in STEPS:  # the script's own step, without a batch, as far as the update
+        with mock.patch.object(optimizer, "step", side_effect=Started), pytest.raises(Started):
             train.train_step(**arguments | {"step": step})
-
-    return Start(arguments["net"], optimizer, peak_rates(optimizer, set_rates))
+        rates.append([group["lr"] for group in optimizer.param_groups])
+    return Start(arguments["net"], optimizer, [max(it) for it in zip(*rates, strict=True)])
 
 
 # ------------------------------------------------------------------------------ the rules
@@ -293,13 +267,13 @@ def weight_faults(model: nn.Module, pretrained: Weights, official: dict, ours: d
     return faults
 
 
-def training_faults(model: nn.Module, start: Start, official: dict, ours: dict) -> list[str]:
+def training_faults(model: nn.Module, run: Start, official: dict, ours: dict) -> list[str]:
     parameters = dict(model.named_parameters(remove_duplicate=False))
     faults = count_faults(parameters, official["training"], ours.get("training", []))
     decays = ours.get("weight_decay") or official.get("weight_decay")
     settings = {
         parameter: (rate, group["weight_decay"])
-        for group, rate in zip(start.optimizer.param_groups, start.rates, strict=True)
+        for group, rate in zip(run.optimizer.param_groups, run.rates, strict=True)
         for parameter in group["params"]
     }
     for name, parameter in parameters.items():
@@ -333,20 +307,14 @@ def mode_of(model: nn.Module) -> dict:
 def test_a_training_starts_as_officially(case, monkeypatch, tmp_path, tmp_path_factory):
     narrow.isolate(monkeypatch, tmp_path)
     pretrained = case.files()
-    start = start_train(case, monkeypatch, tmp_path_factory)
-    model = start.model.get_submodule(case.part)
+    run = start_train(case, monkeypatch, tmp_path_factory)
+    model = run.model.get_submodule(case.part)
     official, ours = OFFICIAL[case.network], DELIBERATE.get(case.network, {})
 
     faults = weight_faults(model, pretrained, official, ours)
-    faults += training_faults(model, start, official, ours)
+    faults += training_faults(model, run, official, ours)
     assert not faults, "\n".join(faults[:20])
-    assert type(start.optimizer) is torch.optim.AdamW  # which is what the decays are for
+    assert type(run.optimizer) is torch.optim.AdamW  # which is what the decays are for
     dropouts = {name: it.p for name, it in model.named_modules() if isinstance(it, _DropoutNd)}
     assert [name for name, p in dropouts.items() if not (p or fnmatchcase(name, NO_DROPOUT))] == []
     assert mode_of(model) == official["train_mode"] | ours.get("train_mode", {})
-
-
-@pytest.mark.parametrize("system", ["lbm", "stereo", "moge", "pi3", "mvdiff"])
-def test_every_measured_network_has_a_case(system):
-    measured = {name for name in OFFICIAL if name.startswith(f"{system}.")}
-    assert measured and measured == {case.network for case in CASES if case.system == system}

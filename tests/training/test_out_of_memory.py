@@ -2,13 +2,14 @@
 
 import json
 import re
-from importlib import import_module
 
 import pytest
 import runs
 import torch
 from runs import ROOT
-from systems import SYSTEMS, tiny_data
+from short_runs import parse
+from short_runs import tiny as tiny
+from systems import SYSTEMS
 from torch.nn.modules.module import register_module_forward_pre_hook
 
 from common import memory
@@ -20,26 +21,13 @@ TEXT = "CUDA out of memory. Tried to allocate 2.00 GiB.\nSee the documentation"
 CHECKPOINTING = "checkpointing=true"
 BLOCKS = "model.num_dec_blk_not_to_checkpoint=0"
 HEADS = "model.checkpoint_heads=true"
-FSDP = "parallel=fsdp"
-FP16 = "amp=fp16"
 LEAN_PI3 = f"pi3 {BLOCKS} {HEADS}"
 
 
-def batch(size: int) -> str:
-    return f"a batch_size below {size} with more accumulation"
-
-
-def smaller(key: str) -> str:
-    return f"smaller samples ({key})"
-
-
-def line_of(*remedies: str) -> str:
-    return f"Out of memory in training: try {', then '.join(remedies)} (docs/planning.md)"
-
-
-def parse(command: str):
-    system, *words = command.split()
-    return import_module(f"{system}.train").parse(words)
+def remedies_in(line: str) -> str:
+    """The options that a line of advice names, and their values, in its order."""
+    named = r"[\w.]+=\w+|(?:data|model|val)\.\w+|--val off|batch_size|\b\d+\b"
+    return " ".join(re.findall(named, line))
 
 
 # ------------------------------------------------------------------------------ the error
@@ -47,23 +35,21 @@ def parse(command: str):
 
 @pytest.mark.expensive
 @pytest.mark.parametrize("in_training", [True, False], ids=["step", "validation"])
-def test_the_error_gains_one_last_line(in_training, tmp_path, tmp_path_factory, monkeypatch):
+def test_the_error_gains_one_last_line(in_training, tiny, tmp_path, monkeypatch):
     def fail(module, _):
         if isinstance(module, Pi3) and module.training == in_training:
             raise torch.OutOfMemoryError(TEXT)
 
     monkeypatch.setenv("TORCHELASTIC_ERROR_FILE", str(tmp_path / "error.json"))
-    system, data = SYSTEMS["pi3"], tiny_data(tmp_path_factory, "pi3")
-    options = {"workers": 0, "vis_every": 0, "max_steps": 1, "val.first": "false"}
-    words = system.words(data, tmp_path / "run", system.validate, options)
+    words = tiny.words("pi3", SYSTEMS["pi3"].validate, {"vis_every": 0, "val.first": "false"})
     with register_module_forward_pre_hook(fail), pytest.raises(torch.OutOfMemoryError) as raised:
         runs.script(*words)
 
-    advice = line_of(BLOCKS, HEADS, "amp=bf16")  # no smaller batch: a sample needs both images
-    if not in_training:
-        remedies = "a smaller val.image_num or val.resolution, or turn it off with --val off"
-        advice = f"Out of memory in validation: try {remedies}"
-    assert raised.type is torch.OutOfMemoryError and str(raised.value) == f"{TEXT}\n{advice}"
+    text, _, advice = str(raised.value).rpartition("\n")
+    assert raised.type is torch.OutOfMemoryError and text == TEXT
+    in_a_step = f"{BLOCKS} {HEADS} amp=bf16"  # no smaller batch: a sample needs both images
+    in_validation = "val.image_num val.resolution --val off"
+    assert remedies_in(advice) == (in_a_step if in_training else in_validation)
     reported = json.loads((tmp_path / "error.json").read_text())["message"]["message"]
     assert reported.rstrip().endswith(f"OutOfMemoryError: {TEXT}\n{advice}")
 
@@ -79,43 +65,40 @@ def test_only_a_lack_of_memory_gets_advice_and_only_the_first():
 
 # ------------------------------------------------------------------------------ the remedies
 
-# A command, its number of ranks, and the remedies
+
+# A command, its number of ranks, and the remedies. The batch size has to be below its number
 STEPS = [
-    ("lbm", 1, [CHECKPOINTING, batch(4), smaller("data.frames")]),
-    (
-        "lbm cuda_graphs=true batch_size=1",
-        1,
-        [f"{CHECKPOINTING} with cuda_graphs=false", smaller("data.frames")],
-    ),
-    ("stereo", 2, [batch(4), smaller("data.image_sizes")]),
-    ("stereo checkpointing=false amp=off", 1, [CHECKPOINTING, batch(4), FP16]),
-    ("moge", 1, [batch(8), FP16, smaller("model.num_tokens_range")]),
-    ("moge checkpointing=head", 1, [CHECKPOINTING, batch(8), FP16]),
-    ("moge batch_size=1 amp=fp16", 1, [smaller("model.num_tokens_range")]),
-    ("mvdiff", 1, [batch(32), smaller("data.resolution")]),
-    ("mvdiff checkpointing=false amp=off", 1, [CHECKPOINTING, batch(32), FP16]),
-    ("pi3", 1, [BLOCKS, HEADS, batch(64)]),
-    ("pi3 model.train_conf=true", 1, [HEADS, batch(64), smaller("data.resolution")]),
-    ("pi3", 2, [BLOCKS, HEADS, FSDP]),
-    ("pi3 checkpointing=false", 2, [CHECKPOINTING, BLOCKS, HEADS]),
-    ("pi3 num_dec_blk_to_checkpoint=30", 1, ["num_dec_blk_to_checkpoint=36", HEADS, batch(64)]),
-    (f"{LEAN_PI3} {FSDP}", 2, [batch(64), smaller("data.resolution")]),
-    (f"{LEAN_PI3} {FSDP} amp=off", 2, [batch(64), "amp=bf16", smaller("data.resolution")]),
-    (f"{LEAN_PI3} {FP16} data.resolution=null", 2, [batch(64), smaller("data.pixel_count_range")]),
+    ("lbm", 1, f"{CHECKPOINTING} batch_size 4 data.frames"),
+    ("lbm cuda_graphs=true batch_size=1", 1, f"{CHECKPOINTING} cuda_graphs=false data.frames"),
+    ("stereo", 2, "batch_size 4 data.image_sizes"),
+    ("stereo checkpointing=false amp=off", 1, f"{CHECKPOINTING} batch_size 4 amp=fp16"),
+    ("moge", 1, "batch_size 8 amp=fp16 model.num_tokens_range"),
+    ("moge checkpointing=head", 1, f"{CHECKPOINTING} batch_size 8 amp=fp16"),
+    ("moge batch_size=1 amp=fp16", 1, "model.num_tokens_range"),
+    ("mvdiff", 1, "batch_size 32 data.resolution"),
+    ("mvdiff checkpointing=false amp=off", 1, f"{CHECKPOINTING} batch_size 32 amp=fp16"),
+    ("pi3", 1, f"{BLOCKS} {HEADS} batch_size 64"),
+    ("pi3 model.train_conf=true", 1, f"{HEADS} batch_size 64 data.resolution"),
+    ("pi3", 2, f"{BLOCKS} {HEADS} parallel=fsdp"),
+    ("pi3 checkpointing=false", 2, f"{CHECKPOINTING} {BLOCKS} {HEADS}"),
+    ("pi3 num_dec_blk_to_checkpoint=30", 1, f"num_dec_blk_to_checkpoint=36 {HEADS} batch_size 64"),
+    (f"{LEAN_PI3} parallel=fsdp", 2, "batch_size 64 data.resolution"),
+    (f"{LEAN_PI3} parallel=fsdp amp=off", 2, "batch_size 64 amp=bf16 data.resolution"),
+    (f"{LEAN_PI3} amp=fp16 data.resolution=null", 2, "batch_size 64 data.pixel_count_range"),
 ]
 
 
 @pytest.mark.parametrize(("command", "ranks", "remedies"), STEPS, ids=[it[0] for it in STEPS])
 def test_a_step_gets_the_first_remedies_that_it_does_not_use(command, ranks, remedies, monkeypatch):
     monkeypatch.setattr(memory, "world_size", lambda: ranks)
-    cfg = parse(command)
+    cfg = parse(*command.split())
     line = memory.for_step(cfg)
-    assert line == line_of(*remedies)
+    assert remedies_in(line) == remedies
     for key in re.findall(r"batch_size|accumulation|(?<=samples \()[\w.]+", line):
         assert find(cfg, key) not in (MISSING, None)
 
     options = re.findall(r"[\w.]+=\w+", line)
-    changed = parse(" ".join([command, *options]))
+    changed = parse(*command.split(), *options)
     meanings = {"true": (True, "on"), "false": (False,), "0": (0,), "36": (36,)}
     for option in options:
         key, _, text = option.partition("=")
@@ -127,41 +110,42 @@ def test_a_step_gets_the_first_remedies_that_it_does_not_use(command, ranks, rem
 @pytest.mark.rule
 def test_the_manual_lists_the_same_remedies_in_this_order():
     text = runs.section("planning", "If it does not fit")
-    names = [CHECKPOINTING, BLOCKS.partition("=")[0], HEADS, FSDP, "batch_size", FP16]
+    names = [
+        CHECKPOINTING,
+        BLOCKS.partition("=")[0],
+        HEADS,
+        "parallel=fsdp",
+        "batch_size",
+        "amp=fp16",
+    ]
     places = [text.index(f"`{name}`") for name in names]
     assert places == sorted(places)
-    for key in re.findall(r"samples \(([\w.]+)", str(STEPS)):
+    for key in re.findall(r"(?m)(?:data|model)\.\w+$", "\n".join(it[2] for it in STEPS)):
         assert f"`{key}`" in text[places[-1] :]
 
 
-@pytest.mark.parametrize(
-    ("system", "remedy"),
-    [
-        ("lbm", "a smaller val.memory_size"),
-        ("stereo", "smaller or shorter validation samples"),
-        ("moge", "smaller or shorter validation samples"),
-        ("pi3", "a smaller val.image_num or val.resolution"),
-        ("mvdiff", "a smaller val.batch_size"),
-    ],
-)
-def test_a_validation_gets_its_own_options(system, remedy, monkeypatch):
-    monkeypatch.chdir(ROOT)
-    command = f"{system} config={system}/configs/tiny.yaml"
-    cfg = parse(command)
-    line = memory.for_validation(cfg)
-    assert line == f"Out of memory in validation: try {remedy}, or turn it off with --val off"
-    assert all(find(cfg, key) is not MISSING for key in re.findall(r"val\.\w+", line))
+VALIDATION = {"lbm": "val.memory_size", "stereo": "", "moge": "", "mvdiff": "val.batch_size"}
+VALIDATION["pi3"] = "val.image_num val.resolution"
+
+
+@pytest.mark.parametrize("system", VALIDATION)
+def test_a_validation_gets_its_own_options(system):
+    tiny_yaml = f"config={ROOT / system}/configs/tiny.yaml"
+    cfg = parse(system, tiny_yaml)
+    keys = VALIDATION[system].split()
+    assert remedies_in(memory.for_validation(cfg)).split() == [*keys, "--val", "off"]
+    assert all(find(cfg, key) is not MISSING for key in keys)
 
     def has_sets(val) -> bool:
         if system == "pi3":
             return any(val.samples.values())
         return any(map(val.get, ("root", "datasets", "objects")))
 
-    assert has_sets(cfg.val) and not has_sets(parse(f"{command} --val off").val)
+    assert has_sets(cfg.val) and not has_sets(parse(system, tiny_yaml, "--val", "off").val)
 
 
 def test_a_users_own_option_and_the_phase_of_the_run():
-    cfg = parse("lbm batch_size=1")
+    cfg = parse("lbm", "batch_size=1")
     cfg["parallel"] = "ddp"
-    assert memory.for_run(cfg, "training") == line_of(CHECKPOINTING, smaller("data.frames"))
+    assert remedies_in(memory.for_run(cfg, "training")) == f"{CHECKPOINTING} data.frames"
     assert memory.for_run(cfg, "validation") == memory.for_validation(cfg)

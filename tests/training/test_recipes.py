@@ -101,7 +101,7 @@ def readme_command(name: str) -> tuple[int, list[str]]:
 
 
 def table_of(system: str) -> dict[str, list[str]]:
-    """{row: [a published value per stage, source, ours]} of a section's table in recipes.md."""
+    """{row: [a published value per stage, source]} of a section's table in recipes.md."""
     page = (ROOT / "docs" / "recipes.md").read_text()
     lines = page.split(f"## {system}\n\n")[1].split("\n\n")[0].splitlines()
     rows = [[cell.strip() for cell in line.strip("|").split("|")] for line in lines[2:]]
@@ -125,11 +125,10 @@ def test_the_command_of_the_readme_is_the_recipe_of_the_table(name):
 
     table = table_of(system)
     stages = [key for key in RECIPES if RECIPES[key].system == system]
-    assert all(len(cells) == len(stages) + 2 and all(cells) for cells in table.values())
+    assert all(len(cells) == len(stages) + 1 and all(cells) for cells in table.values())
     for row, number in (("total batch size", samples), ("steps", round(steps, -3))):
-        *published, _, ours = table[row]
+        *published, _source = table[row]
         assert re.search(r"\d[\d,]*\d", published[stages.index(name)])[0] == f"{number:,}"
-        assert ours == "the same"
 
 
 def test_the_official_example_of_moge_keeps_its_meaning():

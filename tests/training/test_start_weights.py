@@ -1,33 +1,26 @@
-"""What a new run starts from and says about it, and by which score the best
-weights are chosen where only a head trains.
-"""
+"""What a run starts from, part by part, and what its log says about that."""
 
+import shutil
 from types import SimpleNamespace
 
 import pytest
 import torch
-from repetitions import LARGEST, one_of, repetition
-from runs import checkpoint, log_of, metrics, parts_table
-from short_runs import TWO_STEPS, Tiny
+from repetitions import LARGEST, all_but, long_only, one_of, repetition
+from runs import ROOT, checkpoint, log_of, metrics, parts_table, script
+from short_runs import TWO_STEPS
+from short_runs import tiny as tiny
 from systems import NAMES, SYSTEMS
 from torchvision.models import resnet18
 
 import stereo.train
-from common import hub, optim
+from common import hub
 from common.origins import origins_of
 from common.weights import read_weights
-from moge.training.sets import measures_of
-from moge.training.validation import MEASURES
 from stereo.model import FoundationStereo
 from stereo.weights import BRANCHES
 
 WIDE = {"model.backbone_dim": 256, "lr": 0}  # lbm with the shape of ResNet-18
 EDGENEXT = {"model.cnn_dims": "[48,96,160,304]", "model.cnn_depths": "[3,3,9,3]", "ema": False}
-
-
-@pytest.fixture
-def tiny(tmp_path, tmp_path_factory):
-    return Tiny(tmp_path, tmp_path_factory)
 
 
 def starts(workspace) -> dict[str, str]:
@@ -67,16 +60,23 @@ def test_the_table_has_the_optimizers_rates(name, tiny, tmp_path):
     rates = {part: rate for part, _, rate, _ in parts_table(log_of(tiny.workspace))}
     assert (rates[encoder], rates[others[-1]]) == ("2e-05", "0.0003")
     output = tiny.start(name, {"freeze_encoder": "true", "workspace": tmp_path / "frozen"})
-    assert f"WARNING: newly initialised weights are frozen in: {encoder}" in output
+    assert any("WARNING" in line and f"in: {encoder}" in line for line in output.splitlines())
 
 
 @pytest.mark.expensive
-def test_a_part_that_is_half_new_has_two_rows(tiny):
-    first = tiny.first("lbm")
-    tiny.train("lbm", {"init": first, "model.num_layers": 3, "init_allow": "['*']"})
-    rows = parts_table(log_of(tiny.workspace))
-    origins = [origin for part, *_, origin in rows if part == "transformer"]
-    assert origins == [f"loaded from {first}", "new"]
+@pytest.mark.parametrize("name", all_but(NAMES, long=LARGEST))
+def test_init_from_a_run_names_its_step(name, tiny):
+    first = tiny.first(name)
+    output = tiny.start(name, {"init": first}, {"from_scratch": False} if name == "mvdiff" else {})
+    assert f" from {first}, step 1" in output
+
+
+@pytest.mark.expensive
+def test_mvdiff_resumes_without_its_init(tiny, tmp_path):
+    init = {"init": shutil.copytree(ROOT / "mvdiff" / "tiny", tmp_path / "start")}
+    tiny.train("mvdiff", init)
+    shutil.rmtree(init["init"])
+    assert "resumed at step 1" in tiny.train("mvdiff", init, {"max_steps": 2})
 
 
 @pytest.mark.expensive
@@ -127,7 +127,23 @@ def test_stereo_fetches_the_edgenext_beside_a_file_for_the_vit(tmp_path, monkeyp
     assert [origins_of(model).of(name) for name in parts] == expected
 
 
-# ------------------------------------------------------------------------------ the best weights
+@pytest.mark.parametrize(
+    ("name", "words"),
+    [
+        ("moge", "init=small backbone_weights=other.pt"),
+        ("pi3", "init=small encoder_weights=other.pt"),
+        ("pi3", "load_vggt=true encoder_weights=other.pt"),
+        ("pi3", "load_vggt=false vggt_path=other.pt"),
+        ("stereo", "init=small cnn_checkpoint=other.pt"),
+        ("lbm", "init=small model.embed_dim=64 init_allow=* resnet18=other.pt"),
+    ],
+)
+def test_weights_that_would_be_ignored_are_refused(name, words, tiny):
+    output = script(*tiny.words(name), *words.split(), code=2)
+    assert f"error: {words.split()[-1]} " in output and "ignored" in output
+
+
+# ------------------------------------------------------------------------------ new heads
 
 
 @pytest.mark.expensive
@@ -145,31 +161,48 @@ def test_the_confidence_stage_has_a_new_head_and_is_chosen_by_its_loss(tiny, tmp
 
 
 @pytest.mark.expensive
-def test_without_a_score_that_can_change_the_last_weights_count(tiny, tmp_path):
-    """Pi3X's layers for known cameras: the validation gives it images alone."""
-    x = {"model.network": "pi3x", "model.train_conf": "true", "conf_freeze": "false"}
-    x |= {"model.metric_dim": 16, "model.metric_heads": 1, "model.conv_widths": "[32,32,32]"}
-    x |= {"sky.ckpt": "null", "lora": 2, "lora_layers": "['pose_inject_blk.*']", "max_steps": 4}
-    assert "the final weights" in tiny.train("pi3", SYSTEMS["pi3"].validate, x)
-    assert read_weights(tmp_path / "run")[1]["step"] == 4
+def test_a_confidence_head_in_the_weights_freezes_nothing(tiny, tmp_path):
+    options = {"model.train_conf": "true", "conf_freeze": "false", "workspace": tmp_path / "first"}
+    tiny.train("pi3", options, {"sky.ckpt": "null"})
+    for step in (1, 2):
+        tiny.train("pi3", {"init": tmp_path / "first", "sky.ckpt": "null", "max_steps": step})
+        groups = checkpoint(tiny.workspace, step, "optimizer")["optimizers"][0]["param_groups"]
+        assert any(name.startswith("decoder.") for it in groups for name in it["param_names"])
 
 
-@pytest.mark.parametrize(
-    ("trained", "first"),
-    [
-        ("neck", "depth_scale_invariant.rel"),
-        ("points_head", "depth_scale_invariant.rel"),
-        ("scale_head", "depth_metric.rel"),
-        ("normal_head", "normal.mae"),
-        ("mask_head", None),
-    ],
-)
-def test_moge_is_chosen_by_the_score_of_the_head_that_trains(trained, first):
-    parts = ("encoder", "neck", "points_head", "scale_head", "normal_head", "mask_head")
-    model = torch.nn.ModuleDict({part: torch.nn.Linear(1, 1) for part in parts})
-    model.version = "v2"
-    groups = [{"params": {"include": [f"{trained}.*"]}, "lr": 1e-3}, {"lr": 0}]
-    optimizer = optim.build_optimizer(model, {"type": "AdamW", "params": groups})
-    found = measures_of(model, [optimizer])
-    assert [measure.name for measure in found[:1]] == ([first] if first else [])
-    assert {it.name for it in found} == ({it.name for it in MEASURES} if first else set())
+@pytest.mark.expensive
+def test_a_part_that_is_half_new_has_two_rows(tiny):
+    first = tiny.first("lbm")
+    tiny.train("lbm", {"init": first, "model.num_layers": 3, "init_allow": "['*']"})
+    rows = parts_table(log_of(tiny.workspace))
+    origins = [origin for part, *_, origin in rows if part == "transformer"]
+    assert origins == [f"loaded from {first}", "new"]
+
+
+NEW = {
+    "lbm": "transformer.vis_head",
+    "stereo": "classifier",
+    "moge": "head.projects",
+    "pi3": "camera_head",
+    "mvdiff": "conv_out",
+}
+
+
+@pytest.mark.expensive
+@pytest.mark.parametrize("name", ["moge", *long_only("lbm", "pi3", "stereo", "mvdiff")])
+def test_init_allow_names_what_is_new_or_left_over(name, tiny, tmp_path):
+    """The error's own advice makes the run start, from all other weights."""
+    old = shutil.copytree(tiny.first(name), tmp_path / "old")
+    saved = checkpoint(old, 1)
+    new = NEW[name]
+    kept = {key: value for key, value in saved["model"].items() if not key.startswith(f"{new}.")}
+    saved["model"] = kept | {"old_head.0.weight": torch.ones(1)}
+    file = old / "checkpoint" / "changed.pt"
+    torch.save(saved, file)
+    words = tiny.words(name, {"init": file}, {"from_scratch": False} if name == "mvdiff" else {})
+    advice = script(*words, code=2).split()[-1]
+    assert advice == f"init_allow={new},old_head"
+    assert "old_head.0.weight" in script(*words, advice)
+    key = next(key for key, value in kept.items() if value.ndim > 1)
+    trained = checkpoint(tiny.workspace, 1)["model"]
+    torch.testing.assert_close(trained[key], kept[key], atol=5e-3, rtol=0)

@@ -17,6 +17,7 @@ from painted_scenes import SAMPLES, SKY, UNKNOWN, WRONG, Origin, is_nearby, move
 from repetitions import all_but, one_of, repetition
 from safetensors.numpy import load_file
 from scipy.ndimage import binary_erosion
+from short_runs import parse
 from watched_training import LOSS_SCALE, digest
 
 import lbm.augment
@@ -34,7 +35,7 @@ from mvdiff.nets import clip
 from mvdiff.nets.camera import camera_angles, camera_vectors
 
 WITH_EMA = [name for name, loop in LOOPS.items() if loop.ema]
-BY_EPOCHS = [name for name in LOOPS if name != "pi3.train"]  # the others draw with replacement
+BY_EPOCHS = [name for name in LOOPS if name != "pi3.train"]  # pi3 draws with replacement
 # `make test` leaves the slower runs to `make test-rest`
 SLOWER = ("stereo.train", "mvdiff.train")
 STEPPED = all_but(LOOPS, *SLOWER)
@@ -44,6 +45,10 @@ STEPPED = all_but(LOOPS, *SLOWER)
 def run(name, tmp_path_factory):
     """run(kind, rank=0): a watched run of the test's loop, see five_loops.py."""
     return partial(watched, tmp_path_factory, name)
+
+
+def tiny_config(system: str, words: str):
+    return parse(system, "--config", runs.ROOT / system / "configs/tiny.yaml", *words.split())
 
 
 def norm(arrays: dict) -> float:
@@ -91,16 +96,15 @@ def assert_averaged(run, decays: tuple) -> None:
 # ------------------------------------------------------------------------------ the step
 
 
+@pytest.mark.expensive
 class TestStep:
     """Three steps of two micro-batches under a loss scale. `make smoke` runs these."""
 
-    @pytest.mark.expensive
     @pytest.mark.parametrize("name", STEPPED)
     def test_gradients_are_cleared_once_a_step(self, run):
         for step in run("accumulated").steps:
             assert [batch["is_cleared"] for batch in step["batches"]] == [True, False]
 
-    @pytest.mark.expensive
     @pytest.mark.parametrize("name", STEPPED)
     def test_every_micro_batch_is_new_and_counts_half(self, run):
         batches = [batch for step in run("accumulated").steps for batch in step["batches"]]
@@ -108,7 +112,6 @@ class TestStep:
         assert len({batch["inputs"][0] for batch in batches}) == 6
         assert len({(*batch["items"], batch["images"]) for batch in batches}) == 6
 
-    @pytest.mark.expensive
     @pytest.mark.parametrize("name", all_but(BY_EPOCHS, *SLOWER))
     def test_each_epoch_takes_every_item_in_an_order_of_its_own(self, run):
         """The tiny data sets have four items."""
@@ -116,7 +119,6 @@ class TestStep:
         items = [batch["items"][0] for step in steps for batch in step["batches"]]
         assert len(set(items[:4])) == 4 and items[4:] != items[:2]
 
-    @pytest.mark.expensive
     @pytest.mark.parametrize("name", STEPPED)
     def test_the_mean_gradient_is_unscaled_and_then_clipped(self, run):
         for step in run("accumulated").steps:
@@ -127,7 +129,6 @@ class TestStep:
             (update,) = step["updates"]
             assert_same_gradient(update["gradients"], clipped)
 
-    @pytest.mark.expensive
     @pytest.mark.parametrize("name", STEPPED)
     def test_a_large_batch_gives_the_mean_of_its_micro_batches(self, name, run):
         """Here without clipping. The batch holds one sample twice: of different samples, the batch
@@ -146,14 +147,13 @@ class TestStep:
         assert norm(error) < 0.01 * norm(expected)  # rounding takes a few ReLUs over their kink
         assert step["batches"][0]["items"] == first["items"] + second["items"]
 
-    @pytest.mark.expensive
     @pytest.mark.parametrize("name", STEPPED)
     def test_each_parameter_gets_its_rate_momentum_and_decay(self, name, run):
         loop = LOOPS[name]
         for number, step in enumerate(run("accumulated").steps):
             (update,) = step["updates"]
-            slow = [key for key in update["rates"] if loop.slow and key.startswith(loop.slow)]
-            assert bool(slow) == bool(loop.slow)
+            slow = [key for key in update["rates"] if key.startswith(loop.slow)]
+            assert slow
             rates = dict.fromkeys(update["rates"], LR * loop.schedule[number])
             rates |= dict.fromkeys(slow, SLOW * LR * (loop.slow_schedule or loop.schedule)[number])
             assert update["rates"] == pytest.approx(rates, rel=1e-3)
@@ -163,7 +163,6 @@ class TestStep:
                 decays = loop.decays_vectors or step["before"][key].ndim > 1
                 assert decay == (WEIGHT_DECAY if decays else 0), key
 
-    @pytest.mark.expensive
     @pytest.mark.parametrize("name", STEPPED)
     def test_only_the_optimizer_and_the_batch_norms_change_the_network(self, name, run):
         frozen = LOOPS[name].frozen
@@ -185,7 +184,6 @@ class TestStep:
             elif key in gradients and abs(gradients[key]).max() > 1e-7:  # well above Adam's eps
                 assert is_changed, key
 
-    @pytest.mark.expensive
     @pytest.mark.parametrize("name", STEPPED)
     def test_the_kept_weights_follow_the_formula_of_the_ema(self, name, run):
         """A loop without an EMA keeps the newest weights, as with a decay of 0."""
@@ -239,7 +237,7 @@ class TestTwoRanks:
         system = LOOPS[name].system
         words = f"batch_size={3 * LOOPS[name].batch_size} accumulation=2"
         words += " data.image_num_range=[2,2]" if system == "pi3" else ""
-        cfg = scenes.config(system, words)
+        cfg = tiny_config(system, words)
         monkeypatch.setattr(dist, "world_size", lambda: 2)
         keys = set()
         for rank in (0, 1):
@@ -273,14 +271,14 @@ DECIDING = {  # the score that chooses the best weights
     "mvdiff.train": ("val/normal_deg", min),
 }
 VALIDATED = [(name, "validated") for name in LOOPS]
-VALIDATED += [(name, "validated_without_ema") for name in LOOPS if name in WITH_EMA]
+VALIDATED += [(name, "validated_without_ema") for name in WITH_EMA]
 
 
 @pytest.mark.parametrize(("name", "kind"), one_of(VALIDATED, ("lbm.train", "validated")))
+@pytest.mark.expensive
 class TestValidation:
     """After the second and the third step."""
 
-    @pytest.mark.expensive
     def test_it_scores_the_weights_that_are_kept(self, kind, run):
         validated = run(kind)
         assert list(validated.validations) == [2, 3]
@@ -294,7 +292,6 @@ class TestValidation:
             assert len(validation["used"] & kept) > 0.9 * len(kept)  # a few are in no submodule
             assert validation["in_train_mode"] == set()
 
-    @pytest.mark.expensive
     def test_the_best_weights_are_those_of_the_best_score(self, name, kind, run):
         validated = run(kind)
         tag, choose = DECIDING[name]
@@ -306,7 +303,6 @@ class TestValidation:
             (file,) = validated.workspace.glob("pipeline/unet/*.safetensors")
             assert differing(load_file(file), best) == []
 
-    @pytest.mark.expensive
     def test_it_does_not_change_the_training(self, kind, run):
         """Nor does drawing: the same samples, modes, random numbers and weights."""
         validated = run(kind)
@@ -314,9 +310,8 @@ class TestValidation:
         for found, expected in zip(validated.steps, undisturbed.steps, strict=True):
             assert found["random"] == expected["random"]
             for key in ("inputs", "in_eval_mode"):
-                assert [it[key] for it in found["batches"]] == [
-                    it[key] for it in expected["batches"]
-                ]
+                both = zip(found["batches"], expected["batches"], strict=True)
+                assert all(mine[key] == theirs[key] for mine, theirs in both)
             assert differing(found["after"], expected["after"]) == []
         if kind == "validated":
             assert differing(validated.kept(3), undisturbed.kept(3)) == []
@@ -335,7 +330,7 @@ def scene(tmp_path_factory, monkeypatch):
     monkeypatch.setattr(stereo.augment, "erase", unchanged)
     monkeypatch.setattr(moge.augment, "augment_colors", unchanged)
     monkeypatch.setattr(pi3.dataset, "photometric", unchanged)
-    return lambda system: runs.once(tmp_path_factory, f"painted_{system}", scenes.WRITERS[system])
+    return lambda it: runs.once(tmp_path_factory, f"painted_{it}", getattr(scenes, f"write_{it}"))
 
 
 def unchanged(image, *_):
@@ -349,7 +344,7 @@ def assert_augmented(origins: list[Origin], mirrors: bool) -> None:
     assert {origin.is_mirrored for origin in origins} == {False, mirrors}
 
 
-def check_tracks(sample: dict, tolerance: float, covered: np.ndarray | None = None) -> Origin:
+def check_tracks(sample: dict, tolerance: float, covered: np.ndarray) -> Origin:
     """covered (T, H, W): the occluders in the whole frames. Like the other checks it asserts that
     the labels are those of the scene, and returns the origin of an image.
     """
@@ -372,11 +367,10 @@ def check_tracks(sample: dict, tolerance: float, covered: np.ndarray | None = No
     height, width = sample["video"].shape[1:3]
     expected = scenes.VISIBLE[times][:, points]
     expected &= ((tracks >= 0) & (tracks < (width, height))).all(-1)
-    if covered is not None:
-        size = np.array(covered.shape[:0:-1])
-        places = scenes.TRACKS[times][:, points] * size / (scenes.WIDTH, scenes.HEIGHT)
-        x, y = places.astype(int).clip(0, size - 1).transpose(2, 0, 1)
-        expected &= ~covered[np.arange(len(times))[:, None], y, x]
+    size = np.array(covered.shape[:0:-1])
+    places = scenes.TRACKS[times][:, points] * size / (scenes.WIDTH, scenes.HEIGHT)
+    x, y = places.astype(int).clip(0, size - 1).transpose(2, 0, 1)
+    expected &= ~covered[np.arange(len(times))[:, None], y, x]
     assert np.array_equal(visible, expected)
     assert np.array_equal(sample["known"][:, valid], scenes.KNOWN[times][:, points])
 
@@ -435,30 +429,27 @@ def turn_between(rays: np.ndarray, others: np.ndarray) -> np.ndarray:
     return U @ V
 
 
-def check_moge(sample: dict, reach: float, is_turned: bool) -> Origin:
+def check_moge(sample: dict, reach: float) -> Origin:
     """The view's camera is the frame's, perhaps mirrored or turned."""
-    origin = Origin(sample["image"], is_turned)
+    origin = Origin(sample["image"], is_turned=True)
     depth = sample["depth"]
     height, width = depth.shape
     rays = scenes.rays((origin.pixels + 0.5) / (width, height), sample["intrinsics"])
-    turn = np.diag([-1 if origin.is_mirrored else 1, 1, 1])
-    if is_turned:
-        turn = turn_between(rays, scenes.rays(origin.places, scenes.camera(origin.number)))
+    turn = turn_between(rays, scenes.rays(origin.places, scenes.camera(origin.number)))
     check_rays(rays @ turn, origin, EXACT)
     assert np.allclose(sample["intrinsics"][:2, 2], 0.5, atol=0.02)  # as the network assumes
 
     truth = scenes.surfaces(origin.number)
     kinds = check_points(rays @ turn * depth[..., None], origin, truth, reach)
-    if "normal" in sample:
-        assert np.array_equal(sample["depth_mask_inf"], kinds == SKY)
-        assert np.array_equal(sample["depth_mask_fin"], kinds != SKY)
-        normals = sample["normal"].astype(float) @ turn
-        for kind, plane in scenes.PLANES.items():
-            # Within two pixels of an edge, a normal is made of both surfaces
-            inner = binary_erosion(truth == kind, np.ones((5, 5)))
-            is_inner = is_nearby(np.ones(kinds.shape, bool), inner, origin.places, 0)
-            errors = normals[is_inner] + plane / np.linalg.norm(plane)
-            assert (abs(errors) < 0.02).all()
+    assert np.array_equal(sample["depth_mask_inf"], kinds == SKY)
+    assert np.array_equal(sample["depth_mask_fin"], kinds != SKY)
+    normals = sample["normal"].astype(float) @ turn
+    for kind, plane in scenes.PLANES.items():
+        # Within two pixels of an edge, a normal is made of both surfaces
+        inner = binary_erosion(truth == kind, np.ones((5, 5)))
+        is_inner = is_nearby(np.ones(kinds.shape, bool), inner, origin.places, 0)
+        errors = normals[is_inner] + plane / np.linalg.norm(plane)
+        assert (abs(errors) < 0.02).all()
     return origin
 
 
@@ -548,7 +539,7 @@ class TestLabels:
         monkeypatch.setattr(lbm.augment.cv2, "GaussianBlur", unchanged)
         words = f"data.root={scene('lbm')} data.augment=true data.aug_scale=0.25"
         words += f" data.frames=3 data.points=60 model.input_size=[64,64] {options}"
-        dataset = lbm.dataset.open_data(scenes.config("lbm", words), check=False)
+        dataset = lbm.dataset.open_data(tiny_config("lbm", words), check=False)
         origins = []
         for position in range(SAMPLES):
             sample = dataset.read(position)
@@ -569,7 +560,7 @@ class TestLabels:
     )
     def test_stereo_dataset(self, folder, sparse, more, misaligned, scene):
         words = f"data.image_sizes=[[64,64]] data.image_augmentation=[{more}]"
-        cfg = scenes.config("stereo", f"{words} data.stereo_augmentation=true")
+        cfg = tiny_config("stereo", f"{words} data.stereo_augmentation=true")
         entries = [{"path": str(scene("stereo") / folder), "sparse": sparse}]
         dataset = stereo.dataset.open_data(cfg, 1, entries)
         is_dense = folder == "both" and not sparse
@@ -579,7 +570,7 @@ class TestLabels:
 
     def test_stereo_masks_what_is_beyond_its_range(self, scene):
         root = scene("stereo") / "left"
-        cfg = scenes.config("stereo", "data.image_sizes=[[64,64]] data.max_disparity=8")
+        cfg = tiny_config("stereo", "data.image_sizes=[[64,64]] data.max_disparity=8")
         dataset = stereo.dataset.open_data(cfg, 1, [{"path": str(root)}])
         sample = dataset.read(0)
         check_disparity(sample, is_dense=False)
@@ -593,15 +584,15 @@ class TestLabels:
         ids=["enlarged", "shrunk"],
     )
     def test_moge_dataset(self, size, reach, scene):
-        section = scenes.config("moge", "data.roll=10").data
-        section["datasets"][0] |= {"path": str(scene("moge") / "full"), "depth_unit": 0.5}
+        section = tiny_config("moge", "data.roll=10").data
+        section["datasets"][0] |= {"path": str(scene("moge")), "depth_unit": 0.5}
         dataset = moge.dataset.MoGeDataset(section)
         origins = []
         for position in range(SAMPLES):
             sample = dataset.read((position, *size))
             assert sample["is_metric"]
             sample["depth"] /= 0.5
-            origins.append(check_moge(sample, reach, is_turned=True))
+            origins.append(check_moge(sample, reach))
         assert_augmented(origins, mirrors=True)
 
     @pytest.mark.expensive
@@ -609,7 +600,7 @@ class TestLabels:
     def test_pi3_dataset(self, whole_frame, scene):
         words = f"data.folder.root={scene('pi3')} data.weights.folder=1 data.weights.tartanair=0"
         words += f" val.samples.tartanair=0 data.whole_frame={whole_frame}"
-        dataset, _ = pi3.dataset.open_data(scenes.config("pi3", words))
+        dataset, _ = pi3.dataset.open_data(tiny_config("pi3", words))
         origins = []
         for position in range(SAMPLES):
             sample = dataset.read((position, 2, 56, 56))
@@ -634,7 +625,7 @@ class TestLabels:
     def test_mvdiff_dataset(self, folder, options, domains, scene):
         words = f"data.augment=true data.background=random data.resolution={scenes.SIDE} {options}"
         root = str(scene("mvdiff") / folder)
-        cfg = scenes.config("mvdiff", words)
+        cfg = tiny_config("mvdiff", words)
         dataset = mvdiff.dataset.open_objects(cfg, scenes.SIDE, root, ["balls"])
         draws = []
         for position in range(SAMPLES):

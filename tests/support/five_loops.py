@@ -31,7 +31,7 @@ class Loop(NamedTuple):
     name: str
     options: dict
     schedule: tuple
-    slow: str | None = None
+    slow: str
     slow_schedule: tuple = ()
     ema: tuple = ()
     momenta: tuple = (0.9, 0.9, 0.9)
@@ -63,7 +63,7 @@ def two_groups(slow: str) -> dict:
 
 
 RATES = {"lr": LR, "weight_decay": WEIGHT_DECAY}
-TRAIN = [  # they stop after three steps of a schedule of four
+_LOOPS = [  # they stop after three steps of a schedule of four
     Loop(
         "lbm.train",
         RATES
@@ -102,18 +102,14 @@ TRAIN = [  # they stop after three steps of a schedule of four
         "mvdiff.train",
         RATES
         | {"camera_lr": SLOW, "ema_decay": EMA_DECAY, "data.background": "random"}
-        | {
-            "model.layers_per_block": 1,
-            "model.num_views": 2,
-            "model.block_out_channels": "[16,16]",
-        },
+        | {"model.layers_per_block": 1, "model.num_views": 2}
+        | {"model.block_out_channels": "[16,16]"},
         schedule=(0, 1, 0.75),
         slow="class_embedding.",
         ema=(0, 2 / 11, EMA_DECAY),
     ),
 ]
-
-LOOPS = {loop.name: loop for loop in TRAIN}
+LOOPS = {loop.name: loop for loop in _LOOPS}
 
 
 class Kind(NamedTuple):

@@ -8,6 +8,7 @@ its tensors by their names in the network that should load them.
 import json
 import re
 import shutil
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -159,6 +160,9 @@ def whole_pi3(path: str = "hub/yyfz233/Pi3/model.safetensors", confidence: bool 
     weights = trained(network) | dict(network.named_buffers())
     write(path, weights)
     return weights
+
+
+earlier_pi3 = partial(whole_pi3, "earlier.safetensors", confidence=False)
 
 
 def diffusion_pipeline(folder: str, is_multi_view: bool, joins_domains: bool = False) -> Weights:

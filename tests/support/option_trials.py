@@ -24,6 +24,7 @@ from unittest.mock import patch
 
 import runs
 import yaml
+from short_runs import SKIPPED, Started
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from common import config
@@ -35,12 +36,6 @@ SCENES = {
     "moge": "--scenes 3 --val_scenes 0 --size 84x112",
     "pi3": "--scenes 2 --val_scenes 0 --frames 4 --size 48x64 --fov 60 70",
     "mvdiff": "--scenes 3 --size 64x64",
-}
-# Bookkeeping that takes longer than a step, with what it returns instead
-SKIPPED = {
-    "common.source.record": None,
-    "common.source.of_training": {},
-    "common.source.describe": [],
 }
 
 
@@ -57,10 +52,6 @@ def _read_table() -> tuple[dict[str, list[str]], dict[str, list[str]]]:
 
 
 BASELINES, TRIALS = _read_table()
-
-
-class Enough(BaseException):
-    """Ends a run before it saves anything."""
 
 
 @dataclass
@@ -134,7 +125,6 @@ class Bench:
         return self.baselines[key]
 
     def train(self, words: list[str], steps: int = 2, baseline: Result | None = None) -> Result:
-        """steps: with 0, the run ends before its first step."""
         result, output = Result(), io.StringIO()
 
         def after_step(optimizer, *_) -> None:
@@ -149,10 +139,7 @@ class Bench:
             digest = _digest(optimizer, model, names.get("ema"))
             result.digests.append(digest)
             if len(result.digests) == steps or (baseline and digest not in baseline.digests):
-                raise Enough
-
-        def stop(*_, **__) -> None:
-            raise Enough
+                raise Started
 
         script, arguments = import_module(words[0]), self.arguments(words)
         shutil.rmtree(self.folder / "run", ignore_errors=True)
@@ -161,15 +148,13 @@ class Bench:
         with ExitStack() as stack, redirect_stdout(output), redirect_stderr(output):
             for target, value in SKIPPED.items():
                 stack.enter_context(patch(target, lambda *_, value=value: value))
-            if not steps:
-                stack.enter_context(patch.object(script, "train_step", stop))
             stack.enter_context(register_optimizer_step_post_hook(after_step))
             caught = stack.enter_context(warnings.catch_warnings(record=True))
             warnings.simplefilter("always", UserWarning)
             try:
                 if code := runs.call(script.main, *arguments):
                     result.error = "refused", str(code)
-            except Enough:
+            except Started:
                 pass
             except (ValueError, OSError) as error:
                 result.error = "refused", str(error)

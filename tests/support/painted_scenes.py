@@ -4,15 +4,12 @@ that dataset.py makes of them.
 Red is 2 x, green is 2 y, and blue tells the frame. Pixel centres are at whole numbers.
 """
 
-from collections.abc import Callable
 from functools import cache
-from importlib import import_module
 from pathlib import Path
 
 import cv2
 import numpy as np
 from PIL import Image
-from runs import ROOT
 from scipy.spatial.transform import Rotation
 
 from moge.readers import write_instance
@@ -94,7 +91,7 @@ PLANES = {NEAR: np.array([0.1, -0.05, 0.5]), FAR: np.array([-0.04, 0.06, 0.25])}
 
 
 def surfaces(number: int, sky: int = SKY) -> np.ndarray:
-    """What each pixel of a frame shows. All edges lie between blocks of 2 x 2 pixels."""
+    """What each pixel of a frame shows."""
     kinds = np.where(((X + 6 * number) // 18 + Y // 16) % 2, NEAR, FAR)
     kinds[(X % 30 < 6) & (Y % 22 < 4)] = UNKNOWN
     kinds[24:38, 42:56] = sky
@@ -128,17 +125,14 @@ def depth_of(number: int) -> np.ndarray:
 
 
 def write_moge(root: Path) -> None:
-    """The same images twice: in `full` with depth of their size, in `half` of half of it."""
-    for name, block in (("full", 1), ("half", 2)):
-        for number in range(2):
-            folder = root / name / str(number)
-            folder.mkdir(parents=True)
-            K = camera(number)
-            K[:2, 2] += 0.5
-            depth = depth_of(number).reshape(HEIGHT // block, block, -1, block).mean((1, 3))
-            write_instance(folder, b"", depth, K / [[WIDTH], [HEIGHT], [1]])
-            write_image(folder / "image.jpg", painted(number))  # a JPEG would blur the places
-        (root / name / ".index.txt").write_text("0\n1\n")
+    for number in range(2):
+        folder = root / str(number)
+        folder.mkdir(parents=True)
+        K = camera(number)
+        K[:2, 2] += 0.5
+        write_instance(folder, b"", depth_of(number), K / [[WIDTH], [HEIGHT], [1]])
+        write_image(folder / "image.jpg", painted(number))  # a JPEG would blur the places
+    (root / ".index.txt").write_text("0\n1\n")
 
 
 def write_pi3(root: Path) -> None:
@@ -260,20 +254,3 @@ def stereo_items() -> list[dict]:
     item = {"left_image": painted(0), "right_image": painted(1)}
     item |= dict.fromkeys(["disparity", "right_disparity"], np.full(X.shape, 4, np.float32))
     return [item | {"place": PLACES, "right_place": PLACES}]
-
-
-# ------------------------------------------------------------------------------ samples
-
-WRITERS: dict[str, Callable[[Path], None]] = {
-    "lbm": write_lbm,
-    "stereo": write_stereo,
-    "moge": write_moge,
-    "pi3": write_pi3,
-    "mvdiff": write_mvdiff,
-}
-
-
-def config(system: str, options: str):
-    """train.py's tiny configuration with these options."""
-    words = ["--config", str(ROOT / system / "configs/tiny.yaml"), *options.split()]
-    return import_module(f"{system}.train").parse(words)

@@ -1,6 +1,6 @@
-"""The parts of test_commands_give_back.py that run as a program which calls the scripts.
+"""A program that calls the scripts, as a notebook would, and checks what they leave behind.
 
-python tests/cli/host_program.py FUNCTION ARGUMENTS_AS_JSON
+python tests/support/host_program.py FUNCTION ARGUMENTS_AS_JSON
 """
 
 import ctypes

@@ -1,5 +1,6 @@
 """Tiny runs of a train.py in this process: of one step, or up to their first."""
 
+import inspect
 import io
 import shutil
 import sys
@@ -11,6 +12,8 @@ from unittest import mock
 
 import pytest
 import runs
+import yaml
+from fine_tunings import fine_tune
 from systems import SYSTEMS, tiny_data
 
 SHORT = {"max_steps": 1, "save_every": 1, "workers": 0, "accumulation": 1}
@@ -19,21 +22,36 @@ NARROW = {
     "mvdiff": {"model.block_out_channels": "[16,16]"},
 }
 TWO_STEPS = {"steps": 2}
+# Bookkeeping that takes longer than a step, with what it returns instead
+SKIPPED = {
+    "common.source.record": None,
+    "common.source.of_training": {},
+    "common.source.describe": [],
+}
+
+
+def parse(name: str, *words):
+    """The options that a train.py takes from its command line."""
+    return import_module(f"{name}.train").parse(list(map(str, words)))
 
 
 class Started(BaseException):
-    """Ends a run before its first step."""
+    """Ends a run that has come far enough, past its handlers of errors."""
 
 
 def start(words: list[str]) -> SimpleNamespace:
-    """Runs a command up to its first step. Returns its `output`, and the variables of `train`."""
+    """Runs a command up to its first step. Returns its `output`, the variables of `train`, and the
+    `arguments` of `train_step` by name.
+    """
     found = SimpleNamespace()
+    train = import_module(f"{Path(words[0]).parent}.train")
+    signature = inspect.signature(train.train_step)
 
-    def stop(*_):
+    def stop(*arguments):
         vars(found).update(sys._getframe(1).f_locals)
+        found.arguments = signature.bind(*arguments).arguments
         raise Started
 
-    train = import_module(f"{Path(words[0]).parent}.train")
     output = io.StringIO()
     with redirect_stdout(output), redirect_stderr(output):
         with mock.patch.object(train, "train_step", stop), pytest.raises(Started):
@@ -64,6 +82,13 @@ class Tiny:
         """The output of a run up to its first step."""
         return start(self.words(name, *options)).output
 
+    def start_fine_tuning(self, name: str, *words, init="small") -> Path:
+        """The workspace of a new run of own.yaml, which has ended before its first step."""
+        workspace = self.factory.mktemp("run")
+        with mock.patch("common.dist.seed_step", side_effect=Started), pytest.raises(Started):
+            fine_tune(self.factory, name, workspace, *words, init=init)
+        return workspace
+
     def first(self, name: str) -> Path:
         """A run after the first of TWO_STEPS, made once for all tests, which only read it."""
         make = lambda folder: self.train(name, TWO_STEPS, {"workspace": folder})
@@ -72,3 +97,26 @@ class Tiny:
     def copy_first(self, name: str) -> None:
         """Makes that run the test's own. TWO_STEPS resumes it."""
         shutil.copytree(self.first(name), self.workspace)
+
+
+@pytest.fixture
+def tiny(tmp_path, tmp_path_factory):
+    return Tiny(tmp_path, tmp_path_factory)
+
+
+@pytest.fixture
+def command(tmp_path, tmp_path_factory, monkeypatch):
+    """Returns the words of a tiny run. file: the content of a config file after tiny.yaml."""
+    monkeypatch.chdir(runs.ROOT)
+    for target, value in SKIPPED.items():
+        monkeypatch.setattr(target, lambda *_, value=value: value)
+
+    def words(name: str, options: dict, file: dict | None = None) -> list[str]:
+        data = tiny_data(tmp_path_factory, name)
+        found = SYSTEMS[name].words(data, tmp_path / "run", {"workers": 0}, options)
+        if file:
+            (tmp_path / "theirs.yaml").write_text(yaml.safe_dump(file))
+            found[3:3] = ["--config", str(tmp_path / "theirs.yaml")]
+        return [word for word in found if not word.endswith("=None")]
+
+    return words
