@@ -1,36 +1,25 @@
-"""Checkpoints: what was saved survives kill -9, rot, a full disk and a newer format; nothing
+"""Checkpoints: what was saved survives kill -9, damage, a full disk and a newer format. Nothing
 half-written is ever taken.
 """
 
 import errno
-import mmap
 import os
 import resource
 import shutil
 import signal
 import stat
-import struct
-import threading
 import zipfile
 from itertools import cycle
 from pathlib import Path
-from unittest import mock
 
 import numpy as np
 import pytest
-import runs
 import torch
-from runs import ROOT
-from trivial import parse
 from trivial_runs import files_in, refusal, steps_in, weight_in
 from trivial_runs import home as home
 from trivial_runs import train as train
 
-from common import checkpoint, migrate, optim, resume, watch
-from common.weights import find_weights, fit_weights, read_weights
-from moge import options as moge
-
-FULL = OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+from common import checkpoint, watch
 
 
 def state_at(step: int) -> dict:
@@ -139,17 +128,13 @@ def test_damaged_newest_is_reported_and_the_one_before_used(tmp_path, damage, fi
         checkpoint.load(tmp_path, 3)
 
 
-def test_without_its_weights_a_step_is_no_checkpoint(tmp_path):
+def test_a_step_exists_with_its_weights_and_survives_a_flipped_bit_outside_its_data(tmp_path):
     saved(tmp_path, 1, 2, 3)
+    for file in FILES:
+        DAMAGE[HARMLESS](tmp_path / file)
+    assert holds(newest(tmp_path), 3)
     (tmp_path / FILES[0]).unlink()
     assert holds(newest(tmp_path), 2)
-
-
-def test_a_bit_without_data_does_no_harm(tmp_path):
-    saved(tmp_path, 1, 2, 3)
-    for file in tmp_path.glob("00000003*"):
-        DAMAGE[HARMLESS](file)
-    assert holds(newest(tmp_path), 3)
 
 
 @pytest.mark.expensive
@@ -169,12 +154,33 @@ def test_a_wrong_byte_anywhere_is_found_or_changes_nothing(tmp_path):
         assert same(loaded, value) and not tensor <= place < tensor + 160, place
 
 
+def test_a_checkpoint_cannot_run_code(tmp_path):
+    class Touch:
+        def __reduce__(self):
+            return Path.touch, (tmp_path / "marker",)
+
+    saved(tmp_path, 1, 2)
+    torch.save({"step": 2, "mine": Touch()}, tmp_path / "00000002_optimizer.pt")
+    assert holds(newest(tmp_path), 1) and not (tmp_path / "marker").exists()
+
+
 @pytest.mark.parametrize("damage", ["cut at 2/4", "zeros", "gone"])
 def test_a_damaged_latest_pt_is_written_again(train, damage):
     first = train(max_steps=4)
     DAMAGE[damage](Path("run/checkpoint/latest.pt"))
     assert train(max_steps=4).first_step == 4
     assert weight_in("run/checkpoint/latest.pt") == first.weights[4]
+
+
+def test_a_stale_latest_pt_does_not_hide_the_newest_complete_checkpoint(train):
+    """As after a sync that has not copied all files yet."""
+    train(save_every=1, max_steps=1)
+    stale = shutil.copy("run/checkpoint/latest.pt", "latest.pt")
+    train(save_every=1, max_steps=4)
+    Path("run/checkpoint/00000004_optimizer.pt").unlink()
+    for newest_step in (3, 4):
+        shutil.copy(stale, "run/checkpoint")
+        assert train(save_every=1, max_steps=newest_step + 1).first_step == newest_step
 
 
 def test_a_damaged_step_is_trained_again_and_kept(train):
@@ -303,118 +309,6 @@ def test_a_full_disk_keeps_the_earlier_checkpoint_and_leaves_no_half(tmp_path):
     assert in_child(work) == 0 and files_in(tmp_path) == before
 
 
-def fail_at(monkeypatch, *steps: int) -> None:
-    """The disk is full when the weights of these steps are written, after their other files."""
-    write = checkpoint.write
-
-    def failing(path, content):
-        if path.stem.isdigit() and int(path.stem) in steps:
-            raise FULL
-        write(path, content)
-
-    monkeypatch.setattr(checkpoint, "write", failing)
-
-
-def test_training_goes_on_after_a_failed_save(train, monkeypatch):
-    fail_at(monkeypatch, 4, 6)
-    kept = []
-    outcome = train(keep_last=1, after_step=lambda step: kept.append(steps_in("run")))
-    assert outcome.output.count("NOT saved") == 2 and not outcome.failure
-    assert kept[7] == [2] and steps_in("run") == [8]
-    assert not list(Path("run/checkpoint").glob("0000000[46]*"))
-
-
-def test_a_failed_last_save_is_an_error(train, monkeypatch):
-    fail_at(monkeypatch, 8)
-    monkeypatch.setattr(watch, "retries", lambda seconds: iter(range(2)))
-    outcome = train(keep_last=1)
-    assert "step 8" in outcome.failure and "saved at step" not in outcome.output
-    assert steps_in("run") == [6]
-
-
-@pytest.mark.parametrize(("seconds", "kept"), [(10, [2, 3]), (np.inf, [2])])
-def test_the_last_save_outlasts_an_outage_but_not_torchruns_patience(
-    train, seconds, kept, monkeypatch
-):
-    """torchrun kills a stopped run after 30 seconds."""
-    clock = mock.Mock(now=0.0, monotonic=lambda: clock.now)
-    clock.sleep = lambda pause: setattr(clock, "now", clock.now + pause)
-    save = checkpoint.save
-
-    def failing(folder, state):
-        if state["step"] == 3 and clock.now < seconds:
-            raise OSError(errno.EIO, os.strerror(errno.EIO))
-        save(folder, state)
-
-    monkeypatch.setattr(watch, "time", clock)
-    monkeypatch.setattr(checkpoint, "save", failing)
-    outcome = train(max_steps=3)
-    assert steps_in("run") == kept and bool(outcome.failure) == (3 not in kept)
-    assert 10 <= clock.now < 30
-
-
-# ------------------------------------------------------------------------------ in the background
-
-
-@pytest.fixture
-def slow_disk(monkeypatch):
-    """A save begins when this event is set, and takes a moment."""
-    may_write = threading.Event()
-    save = checkpoint.save
-
-    def slowly(folder, state):
-        assert may_write.wait(60)
-        threading.Event().wait(0.1)
-        save(folder, state)
-
-    monkeypatch.setattr(checkpoint, "save", slowly)
-    return may_write
-
-
-@pytest.mark.parametrize("end", ["error", "signal"])
-def test_a_background_save_has_its_own_step_and_ends_before_the_run(train, slow_disk, end):
-    options = {"val__root": None, "save_every": 3}
-    slow_disk.set()
-    whole = train(**options, workspace="whole")
-    slow_disk.clear()
-
-    def after_step(step):
-        if step == 5:  # two steps have changed the weight and its momentum meanwhile
-            assert steps_in("run") == []
-            slow_disk.set()
-            if end == "error":
-                raise ValueError("a bug")
-            signal.raise_signal(signal.SIGTERM)
-
-    outcome = train(**options, after_step=after_step)
-    assert outcome.refusal == "a bug" or outcome.exit_code == 128 + signal.SIGTERM
-    assert steps_in("run") == ([3] if end == "error" else [3, 5])
-    assert weight_in("run:3") == whole.weights[3]
-    assert train(**options, checkpoint=3).weights[8] == whole.weights[8]
-
-
-def test_saved_is_printed_only_when_the_file_is_on_disk(train, slow_disk, monkeypatch):
-    on_disk = []
-    look = lambda line, _: "saved at step 2" in line and on_disk.append(steps_in("run"))
-    monkeypatch.setattr("common.log._print", look)
-    slow_disk.set()
-    train(max_steps=2, val__root=None)
-    assert on_disk == [[2]]
-
-
-def test_a_loaded_run_does_not_depend_on_its_files(train):
-    """They are mapped, and `cp` overwrites a file in place."""
-
-    def overwrite(step):
-        for path in Path("run/checkpoint").glob("00000002*.pt") if step == 2 else ():
-            with open(path, "r+b") as file:
-                file.write(bytes(path.stat().st_size))
-
-    whole = train(workspace="whole")
-    train(max_steps=2)
-    assert train(after_step=overwrite).weights[8] == whole.weights[8]
-
-
 # ------------------------------------------------------------------------------ retention
 
 
@@ -476,214 +370,12 @@ def test_a_failing_disk_is_an_error_and_leaves_no_half_checkpoint(tmp_path, monk
     assert files_in(tmp_path) == before
 
 
-def test_checkpoints_are_read_where_they_cannot_be_mapped(tmp_path, monkeypatch):
-    saved(tmp_path, 1, 2)
-    by_torch = RuntimeError("unable to mmap 1000 bytes from file <a.pt>: No such device (19)")
-    monkeypatch.setattr(mmap, "mmap", mock.Mock(side_effect=OSError(errno.ENODEV, "No device")))
-    monkeypatch.setattr(torch.UntypedStorage, "from_file", mock.Mock(side_effect=by_torch))
-    assert holds(newest(tmp_path), 2)
-
-
-# ------------------------------------------------------------------------------ stored runs
-
-
-@pytest.mark.expensive
-@pytest.mark.parametrize("version", ["8b84466", "f27ce82"])
-@pytest.mark.parametrize("part", ["_ema", "_optimizer"])
-def test_a_part_that_is_missing_from_a_released_run_is_found(tmp_path, version, part):
-    stored = ROOT / "tests" / "released" / version / "moge" / "stored.tar.xz"
-    shutil.unpack_archive(stored, tmp_path, filter="data")
-    folder = tmp_path / "run" / "checkpoint"
-    command = moge.parse(["--config", str(folder.with_name("config.yaml"))])
-    command.workspace = str(folder.parent)
-    assert resume.find_start(command, print)[0]["step"] == 2
-    (folder / f"00000002{part}.pt").unlink()
-    said = []
-    with pytest.raises(checkpoint.Damaged) as error:
-        resume.find_start(command, said.append)
-    assert f"00000002{part}.pt" in "".join(said) + str(error.value)
-
-
-def as_format_1(run: Path, step: int, **more) -> None:
-    """Rewrites a checkpoint: its parameters have no names, and it has no record of its options."""
-    weights, _, rest = checkpoint.files_of(run / "checkpoint", step)
-    (optimizer,) = runs.checkpoint(run, step, "optimizer")["optimizers"]
-    del optimizer["param_groups"][0]["param_names"]
-    torch.save(runs.checkpoint(run, step) | {"format": 1}, weights)
-    torch.save({"format": 1, "step": step, "optimizer": optimizer} | more, rest)
-
-
-@pytest.mark.parametrize("options", [{}, {"checkpoint": "run", "workspace": "new"}])
-def test_a_run_without_parameter_names_goes_on(train, options):
-    whole = train(workspace="whole")
-    train(max_steps=2)
-    as_format_1(Path("run"), 2)
-    assert train(**options).weights == {step: whole.weights[step] for step in range(3, 9)}
-
-
-@pytest.mark.parametrize("sums", [[[9.0], [1.0]], {"loss/loss": [9.0, 1.0]}], ids=["0.1", "later"])
-def test_a_run_with_old_log_sums_goes_on_and_logs_its_own_steps(train, sums):
-    """Old checkpoints hold each rank's sums since the last log line. They tell of two ranks."""
-    whole = train(2, workspace="whole")
-    train(2, max_steps=2)
-    as_format_1(Path("run"), 2, window=[sums, sums])
-    assert train().weights == {step: whole.weights[step] for step in (3, 4)}
-    losses = [runs.metrics(Path(run))[4]["loss/loss"] for run in ("run", "whole")]
-    assert losses[0] == losses[1]
-
-
-def test_a_released_run_keeps_its_retention(train):
-    train(max_steps=5, save_every=1, keep_last=0)
-    as_format_1(Path("run"), 5)
-    train(max_steps=6, save_every=1)
-    assert steps_in("run") == [1, 2, 3, 4, 5, 6]
-
-
-def test_the_average_of_8b84466_is_completed_by_the_frozen_weights(tmp_path):
-    state = {"model": {"trained": 1, "frozen": 2}, "ema": {"shadows": {"trained": 3}}}
-    state |= {"about": {"format": 1}, "step": 2, "optimizer": {}}
-    upgraded = migrate.upgrade(state, tmp_path / "checkpoint", parse(["workspace=run"], tmp_path))
-    assert upgraded["ema"] == {"trained": 3, "frozen": 2}
-
-
-# ------------------------------------------------------------------------------ optimizers
-
-
-def stepped(model: torch.nn.Module, parameters, lr: float = 0.1) -> torch.optim.Optimizer:
-    optimizer = torch.optim.AdamW(parameters, lr, fused=True)
-    for parameter in model.parameters():
-        parameter.grad = torch.randn_like(parameter)
-    optimizer.step()
-    return optimizer
-
-
-def test_moments_follow_their_parameters_names_and_rates_the_config():
-    model = torch.nn.Linear(2, 2)
-    old = stepped(model, [model.weight, model.bias])
-    new = stepped(model, [model.bias, model.weight], lr=0.5)
-    optim.load_state_dicts(model, [new], optim.state_dicts(model, [old]))
-    assert all(same(new.state[it], old.state[it]) for it in model.parameters())
-    assert new.param_groups[0]["lr"] == 0.5
-    with pytest.raises(ValueError, match="bias"):
-        fewer = stepped(model, [model.weight])
-        optim.load_state_dicts(model, [fewer], optim.state_dicts(model, [old]))
-    with pytest.raises(ValueError, match=r"train\.py"):
-        optim.load_state_dicts(model, [new, new], optim.state_dicts(model, [old]))
-
-
-def test_optimizer_state_of_another_shape_is_refused():
-    """A fused step would write beyond the end of the moments."""
-    narrow, wide = (torch.nn.Linear(width, 1, bias=False) for width in (3, 4))
-    states = optim.state_dicts(narrow, [stepped(narrow, narrow.parameters())])
-    with pytest.raises(ValueError, match="weight"):
-        optim.load_state_dicts(wide, [stepped(wide, wide.parameters())], states)
-
-
-# ------------------------------------------------------------------------------ files of weights
-
-
-def test_weights_in_every_wrapping(tmp_path):
-    weights = {"a.weight": torch.randn(2, 3), "b": torch.arange(3)}
-    for name, value in {
-        "bare": weights,
-        "model": {"model": weights, "epoch": 3},
-        "state_dict": {"state_dict": {f"module.{k}": v for k, v in weights.items()}},
-    }.items():
-        torch.save(value, tmp_path / f"{name}.pt")
-        assert same(read_weights(tmp_path / f"{name}.pt")[0], weights)
-    assert read_weights(tmp_path / "model.pt")[1] == {"epoch": 3}
-    from safetensors.torch import save_file
-
-    save_file(weights, tmp_path / "w.safetensors")
-    assert same(read_weights(tmp_path / "w.safetensors")[0], weights)
-
-
-def test_weights_are_found_by_every_name(tmp_path):
-    saved(tmp_path / "run" / "checkpoint", 1, 2)
-    folder = tmp_path / "run" / "checkpoint"
-    last, first = folder / "00000002_ema.pt", folder / "00000001_ema.pt"
-    assert (
-        find_weights(tmp_path / "run")
-        == find_weights(folder)
-        == find_weights(folder / "latest.pt")
-        == last
-    )
-    assert find_weights(f"{tmp_path}/run:1") == first
-    assert find_weights(folder / "00000001.pt") == folder / "00000001.pt"
-    last.unlink()
-    assert find_weights(tmp_path / "run") == folder / "00000002.pt"
-    for name in (tmp_path / "nowhere", f"{tmp_path}/run:7", tmp_path):
-        with pytest.raises(FileNotFoundError):
-            find_weights(name)
-
-
-class Touch:
-    """Unpickled without restriction this would leave a file behind."""
-
-    def __init__(self, path):
-        self.path = path
-
-    def __reduce__(self):
-        return Path.touch, (self.path,)
-
-
-def test_weights_beside_numpy_scalars_are_read(tmp_path):
-    value = {"model": {"w": torch.ones(2)}, "epoch": np.float64(3), "step": np.int64(5)}
-    torch.save(value, tmp_path / "new.pt")
-    with (
-        zipfile.ZipFile(tmp_path / "new.pt") as new,
-        zipfile.ZipFile(tmp_path / "old.pt", "w") as old,
-    ):
-        for name in new.namelist():  # as numpy 1 wrote it
-            old.writestr(
-                name,
-                new.read(name).replace(b"cnumpy._core.multiarray\n", b"cnumpy.core.multiarray\n"),
-            )
-    for name in ("new.pt", "old.pt"):
-        assert read_weights(tmp_path / name)[0].keys() == {"w"}
-
-
-def test_weights_that_lie_are_refused_by_name(tmp_path):
-    marker = tmp_path / "marker"
-    torch.save({"model": {"w": torch.ones(2)}, "args": Touch(marker)}, tmp_path / "code.pt")
-    torch.save({"epoch": 3}, tmp_path / "empty.pt")
-    (tmp_path / "noise.pt").write_bytes(np.random.default_rng(0).bytes(200))
-    header = b'{"w":{"dtype":"F32","shape":[1000000,1000000],"data_offsets":[0,4000000000000]}}'
-    (tmp_path / "huge.safetensors").write_bytes(
-        struct.pack("<Q", len(header)) + header + b"\0" * 16
-    )
-    (tmp_path / "header.safetensors").write_bytes(struct.pack("<Q", 2**60) + b"{}")
-    with zipfile.ZipFile(tmp_path / "zip.pt", "w") as file:
-        file.writestr("archive/data.pkl", b"cos\nsystem\n(S'touch marker'\ntR.")
-        file.writestr("archive/version", b"3")
-    for path in sorted(tmp_path.iterdir()):
-        with pytest.raises(ValueError, match=path.name):
-            read_weights(path)
-    with pytest.raises(FileNotFoundError, match=r"gone\.pt: no such file"):
-        read_weights(tmp_path / "gone.pt")
-    assert not marker.exists()
-
-
-def test_a_checkpoint_cannot_run_code(tmp_path):
-    saved(tmp_path, 1, 2)
-    torch.save({"step": 2, "mine": Touch(tmp_path / "marker")}, tmp_path / "00000002_optimizer.pt")
-    assert holds(newest(tmp_path), 1) and not (tmp_path / "marker").exists()
-
-
-def test_weights_that_do_not_fit_are_reported_whole():
-    module = torch.nn.ModuleDict({"a": torch.nn.Linear(2, 3), "b": torch.nn.Linear(3, 1)})
-    good = {k: torch.full_like(v, 5) for k, v in module.state_dict().items()}
-    before = {k: v.clone() for k, v in module.state_dict().items()}
-    bad = {k: v for k, v in good.items() if k != "b.bias"}
-    bad |= {"a.weight": torch.ones(3, 9), "old.scale": torch.ones(1)}
-    names = ("b.bias is missing", "old.scale is unexpected", "a.weight is (3, 9), not (3, 2)")
-    with pytest.raises(ValueError, match=r"do not match the model, 3 differences") as error:
-        fit_weights(module, bad)
-    assert all(name in str(error.value) for name in names)
-    assert same(dict(module.state_dict()), before)
-    with pytest.raises(ValueError, match="1 difference: old"):
-        fit_weights(module, bad, allow=["a.*", "b.*"])
-    assert sorted(fit_weights(module, bad, allow=["*"])) == sorted(names)
-    expected = {**good, "a.weight": before["a.weight"], "b.bias": before["b.bias"]}
-    assert same(dict(module.state_dict()), expected)
-    assert fit_weights(module, good) == [] and same(dict(module.state_dict()), good)
+def test_a_file_is_on_the_disk_before_it_gets_its_name(tmp_path, monkeypatch):
+    """Otherwise a power cut could leave an empty file under that name."""
+    path = tmp_path / "a.pt"
+    synced = []
+    monkeypatch.setattr(os, "fsync", lambda file: synced.append((os.fstat(file), path.exists())))
+    checkpoint.write(path, state_at(1))
+    (file, was_named), (folder, is_named) = synced
+    assert file.st_size == path.stat().st_size and not was_named
+    assert stat.S_ISDIR(folder.st_mode) and is_named

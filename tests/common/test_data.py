@@ -1,37 +1,66 @@
-"""Data: samples are pure functions of (seed, position), whatever the workers, the world size or the
-restarts.
+"""Samples are pure functions of (seed, position), whatever the workers, the ranks or the restarts.
+Bad ones are replaced and counted, and workers run in cramped containers.
 """
 
+import errno
 import os
-import pickle
+import resource
 import signal
+import socket
 import tempfile
 import time
-import tracemalloc
 from itertools import count, islice
+from pathlib import Path
 from types import SimpleNamespace
 
 import numpy as np
 import pytest
 import torch
+from runs import difference, run
 
 from common import config, data, dist, system, watch
-from common.files import storage
+from common.files import disk, storage
 from common.log import Logger
-from lbm.readers import load_pickle
+from lbm import options as lbm
 
 
 @pytest.fixture(autouse=True)
 def no_wait_for_bad_samples(monkeypatch):
     monkeypatch.setattr(data, "_BRIEF_WAIT", 0)
+    disk.tell_once.cache_clear()
+
+
+def batches(read, plan, log=None, **options):
+    cfg = {"workers": 0, "accumulation": 1, "max_bad_fraction": 0.05, "overfit": False}
+    cfg |= {"remote_cache": None} | options
+    return data.batches(read, plan, config.Config(cfg), log or Logger("unused"))
+
+
+def singles(count: int) -> list[list[int]]:
+    return [[position] for position in range(count)]
+
+
+def read(key, attempt):
+    """Samples of different cost, so that workers finish out of order."""
+    position = key[0] if isinstance(key, tuple) else key
+    time.sleep(0.02 * (position % 3))
+    noise = data.rng(7, position, attempt)
+    if position % 10 == 4 and attempt == 0:
+        raise ValueError(f"frame_{position}.png: corrupt")
+    return {
+        "image": noise.integers(0, 256, (4, 5, 3), dtype=np.uint8),
+        "x": np.float32(noise.normal()),
+        "name": f"s{position}",
+    }
+
+
+# ----------------------------------------------------------------------------- the order of samples
 
 
 def test_rng_is_pure_and_streams_differ():
     draw = lambda *key: tuple(data.rng(*key).integers(0, 2**63, 4))
-    keys = [
-        (0, 0), (0, 1), (1, 0), (0, 0, 0), (0, 0, 0, 0), (0, 0, 1), (0, 2**32), (2**32, 0),
-        (0, 1, 0), (0, -1),
-    ]  # fmt: skip
+    keys = [(0, 0), (0, 1), (1, 0), (0, -1), (0, 2**32), (2**32, 0)]
+    keys += [(0, 0, 0), (0, 0, 1), (0, 1, 0), (0, 0, 0, 0)]
     before = torch.get_rng_state()
     assert len({draw(*key) for key in keys}) == len(keys)
     assert [draw(*key) for key in keys] == [draw(*key) for key in keys]
@@ -62,18 +91,43 @@ def test_a_step_has_the_same_positions_for_any_world_size(accumulation, monkeypa
             assert np.concatenate(parts).tolist() == list(range(start, start + size))
 
 
-def read(key, attempt):
-    """Samples of different cost, so that workers finish out of order."""
-    position = key[0] if isinstance(key, tuple) else key
-    time.sleep(0.02 * (position % 3))
-    noise = data.rng(7, position, attempt)
-    if position % 10 == 4 and attempt == 0:
-        raise ValueError(f"frame_{position}.png: corrupt")
-    return {
-        "image": noise.integers(0, 256, (4, 5, 3), dtype=np.uint8),
-        "x": np.float32(noise.normal()),
-        "name": f"s{position}",
-    }
+def test_a_set_that_is_smaller_than_a_step_gives_every_rank_every_step(monkeypatch):
+    cfg = config.Config({"batch_size": 2, "accumulation": 1, "overfit": False})
+    read = lambda position, attempt: {"item": data.epoch_item(0, position, 3)}
+    monkeypatch.setattr(dist, "world_size", lambda: 4)
+    items = []
+    for rank in range(4):
+        monkeypatch.setattr(dist, "rank", lambda rank=rank: rank)
+        for (batch,) in islice(batches(read, data.plan(cfg, 0)), 3):
+            items += batch["item"].tolist()
+    assert sorted(items) == [0] * 8 + [1] * 8 + [2] * 8
+
+
+@pytest.mark.parametrize(
+    ("words", "ranks", "expected"),
+    [
+        ("", 4, 1),
+        ("total_batch_size=16", 1, 4),
+        ("total_batch_size=16", 4, 1),
+        ("total_batch_size=16 accumulation=2", 2, 2),
+        ("total_batch_size=16", 8, "set batch_size 2"),
+        ("total_batch_size=16", 3, "set total_batch_size to 24"),
+        ("total_batch_size=16 accumulation=2", 1, "needs accumulation 4, not 2"),
+        ("total_batch_size=0", 1, "a positive integer"),
+    ],
+)
+def test_accumulation_follows_from_the_total(words, ranks, expected, monkeypatch):
+    monkeypatch.setattr(dist, "world_size", lambda: ranks)
+    cfg = lbm.parse(words.split())
+    if isinstance(expected, str):
+        with pytest.raises(ValueError, match=expected):
+            data.fit_accumulation(cfg)
+    else:
+        data.fit_accumulation(cfg)
+        assert cfg.accumulation == expected
+
+
+# ------------------------------------------------------------------------------ batches
 
 
 @pytest.mark.expensive
@@ -86,18 +140,12 @@ def test_batches_are_bit_identical_for_any_number_of_workers(monkeypatch):
         loader = data.loader(data.Guarded(read), (b for b in batches), workers)
         runs.append(list(loader))
         assert torch.equal(torch.get_rng_state(), before)
-    for run in runs:
-        assert [batch["position"].tolist() for batch in run] == batches
-        for batch, first in zip(run, runs[0], strict=True):
-            assert batch["image"].dtype == torch.uint8 and batch["image"].shape == (4, 4, 5, 3)
-            assert torch.equal(batch["image"], first["image"])
-            assert torch.equal(batch["x"], first["x"])
-            assert batch["name"] == first["name"] and batch["bad"] == first["bad"]
-    assert [batch["bad"] for batch in runs[0]][1] == ["frame_4.png: corrupt"]
-    resumed = list(data.loader(data.Guarded(read), batches[3:], 1))
-    assert all(
-        torch.equal(a["image"], b["image"]) for a, b in zip(resumed, runs[0][3:], strict=True)
-    )
+    first = runs[0]
+    assert difference(runs, [first] * 4) == []
+    assert [batch["position"].tolist() for batch in first] == batches
+    assert first[0]["image"].dtype == torch.uint8 and first[0]["image"].shape == (4, 4, 5, 3)
+    assert first[1]["bad"] == ["frame_4.png: corrupt"]
+    assert difference(list(data.loader(data.Guarded(read), batches[3:], 1)), first[3:]) == []
 
 
 def test_keys_may_carry_the_step():
@@ -111,21 +159,50 @@ def test_unequal_shapes_name_the_entry():
         data.stack([{"a": np.zeros(2)}, {"a": np.zeros(3)}])
 
 
-def test_sample_that_never_reads_fails_with_its_reasons():
+@pytest.mark.parametrize("lengths", [(1, 3), (2, 2)])
+def test_samples_may_have_tensors_of_any_length_and_a_number_as_their_set(lengths):
+    batch = data.stack([{"boxes": torch.ones(length, 4), "set": length} for length in lengths])
+    assert torch.cat(batch["boxes"]).shape == (4, 4) and batch["set"].sum() == 4
+
+
+def test_overfit_repeats_the_first_step_whatever_a_step_does_to_it():
+    source = batches(lambda position, _: {"x": np.ones(2)}, singles(9), overfit=True)
+    for (batch,) in islice(source, 3):
+        assert batch["position"].item() == 0 and batch["x"].tolist() == [[1, 1]]
+        batch["x"] += 1
+
+
+@pytest.mark.parametrize(("accumulation", "workers", "ahead"), [(1, 1, 2), (9, 2, 10), (30, 1, 8)])
+def test_workers_prepare_a_whole_step_up_to_8_batches_each(accumulation, workers, ahead):
+    plan = ([number] for number in count())
+    source = batches(lambda *_: {}, plan, accumulation=accumulation, workers=workers)
+    step = next(source)
+    source.close()
+    assert [batch["position"].item() for batch in step] == list(range(accumulation))
+    assert next(plan) == [accumulation + ahead]
+
+
+@pytest.mark.expensive
+def test_batches_that_wait_keep_no_file_open():
+    read = lambda position, attempt: {key: np.zeros(2) for key in "abcde"}
+    before = len(os.listdir("/dev/fd"))
+    source = batches(read, singles(128), workers=1, accumulation=64)
+    step = next(source)
+    assert len(step) == 64 and len(os.listdir("/dev/fd")) < before + 40
+
+
+# ------------------------------------------------------------------------------ bad samples
+
+
+@pytest.mark.parametrize("workers", [0, 1])
+def test_a_sample_that_never_reads_fails_with_its_reasons(workers):
     def broken(key, attempt):
         raise KeyError("intrinsics") if attempt else OSError("no_such.png: missing")
 
-    with pytest.raises(
-        RuntimeError,
-        match=r"sample 5: 10 attempts failed: no_such\.png: missing; .*\.py:\d+: KeyError: 'intri",
-    ):
-        data.Guarded(broken)[5]
-
-
-def batches(read, plan, log=None, **options):
-    cfg = {"workers": 0, "accumulation": 1, "max_bad_fraction": 0.05, "overfit": False}
-    cfg |= {"remote_cache": None} | options
-    return data.batches(read, plan, config.Config(cfg), log or Logger("unused"))
+    reasons = r"sample 5: 10 attempts failed: no_such\.png: missing; .*\.py:\d+: KeyError: 'intri"
+    with pytest.raises(RuntimeError, match=reasons) as error:
+        next(data.loader(data.Guarded(broken), [[5]], workers))
+    assert "killed" not in str(error.value) and "Traceback" not in str(error.value)
 
 
 def test_bad_samples_are_named_once_and_limited(capsys):
@@ -147,48 +224,54 @@ def test_bad_samples_are_named_once_and_limited(capsys):
     assert capsys.readouterr().out.count(".png") == 1  # the other file
 
 
+def test_a_limit_of_zero_ends_at_the_first_bad_sample():
+    source = batches(read, singles(9), max_bad_fraction=0)
+    assert len(list(islice(source, 4))) == 4
+    with pytest.raises(dist.Failure, match=r"frame_4\.png"):
+        next(source)
+
+
 @pytest.mark.parametrize("workers", [0, 1])
-def test_a_dataset_that_fails_says_so_itself(workers):
-    def broken(key, attempt):
-        raise OSError("no_such.png: missing")
-
-    with pytest.raises(
-        RuntimeError, match=r"sample 0: 10 attempts failed: no_such\.png: missing"
-    ) as error:
-        next(data.loader(data.Guarded(broken), [[0]], workers))
-    assert "killed" not in str(error.value) and "Traceback" not in str(error.value)
+@pytest.mark.parametrize(("bug", "named"), [("no_such_name", "NameError"), ("{}['x']", "KeyError")])
+def test_a_bug_is_not_taken_for_a_bad_sample(bug, named, workers):
+    log = Logger("unused")
+    source = batches(lambda *_: eval(bug), singles(9), log, workers=workers, max_bad_fraction=1)
+    with pytest.raises(dist.Failure, match=named):
+        next(source)
+    assert log.bad_samples == 0
 
 
-def die(key, attempt):
-    if key == 6:
-        os.kill(os.getpid(), signal.SIGKILL)
-    return {"x": np.zeros(3)}
-
-
-def test_killed_worker_ends_with_a_clear_message(monkeypatch):
-    # How often torch looks after its workers: every 5 s
-    iterator = torch.utils.data.dataloader._MultiProcessingDataLoaderIter
-    monkeypatch.setattr(iterator._try_get_data, "__defaults__", (0.2,))
-    seen = 0
-    with pytest.raises(RuntimeError, match=r"(?s)data worker.*`workers` \(now 2\)"):
-        for _ in data.loader(data.Guarded(die), ([p] for p in range(100)), 2):
-            seen += 1
-    assert seen <= 6
+def reads_until_the_end(rng, share: float, samples: int) -> float:
+    """When the rule ends a rank at a limit of 1 %, if it judges after each sample; or infinity."""
+    good_before = np.cumsum(rng.geometric(share, int(2 * share * samples)) - 1)
+    for bad, good in enumerate(good_before[good_before < samples].tolist(), 1):
+        good = max(good + 1, 100)  # the first verdict after this sample: later ones are milder
+        if data._exceeds(bad, good, 0.01):
+            return good
+    return np.inf
 
 
 @pytest.mark.expensive
-def test_batches_that_wait_keep_no_file_open():
-    read = lambda position, attempt: {key: np.zeros(2) for key in "abcde"}
-    before = len(os.listdir("/dev/fd"))
-    source = batches(read, singles(128), workers=1, accumulation=64)
-    step = next(source)
-    assert len(step) == 64 and len(os.listdir("/dev/fd")) < before + 40
+@pytest.mark.parametrize("ranks", [1, 8, 64])
+@pytest.mark.parametrize("size", [1, pytest.param(10, marks=pytest.mark.slow)])
+def test_max_bad_fraction_holds_on_any_number_of_ranks(ranks, size, monkeypatch):
+    """`pytest -s` prints the figures."""
+    monkeypatch.setattr(dist, "world_size", lambda: ranks)
+    rng = np.random.default_rng(0)
+
+    def ends(share: float, samples: int) -> np.ndarray:
+        start = lambda: min(reads_until_the_end(rng, share, samples) for _ in range(ranks))
+        found = np.array([start() for _ in range(100 * size)])
+        ended = f"{np.isfinite(found).sum()} of {len(found)} starts end"
+        print(f"{ranks} ranks, {share:.1%}: {ended}; median {np.median(found)}, last {found.max()}")
+        return found
+
+    assert np.isfinite(ends(0.005, 10_000 * size)).mean() < 0.01
+    assert np.isfinite(ends(0.02, 10_000)).all()
+    assert ends(0.1, 1000).max() <= 400
 
 
-@pytest.mark.parametrize("lengths", [(1, 3), (2, 2)])
-def test_samples_may_have_tensors_of_any_length_and_a_number_as_their_set(lengths):
-    batch = data.stack([{"boxes": torch.ones(length, 4), "set": length} for length in lengths])
-    assert torch.cat(batch["boxes"]).shape == (4, 4) and batch["set"].sum() == 4
+# ------------------------------------------------------------------------------ outages
 
 
 @pytest.fixture
@@ -199,16 +282,9 @@ def clock(monkeypatch):
     clock.sleep = lambda seconds: setattr(clock, "now", clock.now + seconds)
     monkeypatch.setattr(data, "time", clock)
     # Not watch.time, which threads of earlier tests may use
-    monkeypatch.setattr(watch, "retries", with_time(watch.retries, clock))
+    retries = type(watch.retries)(watch.retries.__code__, vars(watch) | {"time": clock})
+    monkeypatch.setattr(watch, "retries", retries)
     return clock
-
-
-def with_time(function, clock):
-    return type(function)(function.__code__, function.__globals__ | {"time": clock})
-
-
-def singles(count: int) -> list[list[int]]:
-    return [[position] for position in range(count)]
 
 
 def attempts(source, count: int) -> list[int]:
@@ -248,34 +324,81 @@ def test_a_root_that_stays_away_is_waited_for_once(clock, tmp_path):
     assert clock.now == pytest.approx(storage.PATIENCE)
 
 
-def reads_until_the_end(rng, share: float, samples: int) -> float:
-    """When the rule ends a rank at a limit of 1 %, if it judges after each sample; or infinity."""
-    good_before = np.cumsum(rng.geometric(share, int(2 * share * samples)) - 1)
-    for bad, good in enumerate(good_before[good_before < samples].tolist(), 1):
-        good = max(good + 1, 100)  # the first verdict after this sample: later ones are milder
-        if data._exceeds(bad, good, 0.01):
-            return good
-    return np.inf
+# ---------------------------------------------------------------------------- workers in containers
 
 
-@pytest.mark.expensive
-@pytest.mark.parametrize("ranks", [1, 8, 64])
-@pytest.mark.parametrize("size", [1, pytest.param(10, marks=pytest.mark.slow)])
-def test_max_bad_fraction_holds_on_any_number_of_ranks(ranks, size, monkeypatch):
-    """`pytest -s` prints the figures."""
-    monkeypatch.setattr(dist, "world_size", lambda: ranks)
-    rng = np.random.default_rng(0)
+def die(key, attempt):
+    if key == 6:
+        os.kill(os.getpid(), signal.SIGKILL)
+    return {"x": np.zeros(3)}
 
-    def ends(share: float, samples: int) -> np.ndarray:
-        start = lambda: min(reads_until_the_end(rng, share, samples) for _ in range(ranks))
-        found = np.array([start() for _ in range(100 * size)])
-        ended = f"{np.isfinite(found).sum()} of {len(found)} starts end"
-        print(f"{ranks} ranks, {share:.1%}: {ended}; median {np.median(found)}, last {found.max()}")
-        return found
 
-    assert np.isfinite(ends(0.005, 10_000 * size)).mean() < 0.01
-    assert np.isfinite(ends(0.02, 10_000)).all()
-    assert ends(0.1, 1000).max() <= 400
+def test_killed_worker_ends_with_a_clear_message(monkeypatch):
+    # How often torch looks after its workers: every 5 s
+    iterator = torch.utils.data.dataloader._MultiProcessingDataLoaderIter
+    monkeypatch.setattr(iterator._try_get_data, "__defaults__", (0.2,))
+    seen = 0
+    with pytest.raises(RuntimeError, match=r"(?s)data worker.*`workers` \(now 2\)"):
+        for _ in data.loader(data.Guarded(die), ([p] for p in range(100)), 2):
+            seen += 1
+    assert seen <= 6
+
+
+def batches_during_shortage(count: int, full: range) -> list[dict]:
+    """The batches of a worker that gets no shared memory for those in `full`.
+
+    Its limit on the size of files makes PyTorch fail as it does when /dev/shm is full.
+    """
+    usual = resource.getrlimit(resource.RLIMIT_FSIZE)
+    trainer = os.getpid()
+
+    def sample(key: int, attempt: int) -> dict:
+        assert os.getpid() != trainer
+        resource.setrlimit(resource.RLIMIT_FSIZE, (0, usual[1]) if key in full else usual)
+        process = {"pid": os.getpid(), "descriptors": len(os.listdir("/proc/self/fd"))}
+        return {"x": np.full((2, 3), key, np.uint8)} | process
+
+    batches = list(data.loader(data.Guarded(sample), [[key] for key in range(count)], workers=1))
+    for left in Path("/dev/shm").glob(f"torch_{int(batches[0]['pid'])}_*"):  # by each failure
+        left.unlink()
+    assert [int(batch["x"][0, 0, 0]) for batch in batches] == list(range(count))
+    return batches
+
+
+@pytest.mark.timeout(120)
+def test_batches_arrive_although_dev_shm_is_full(capsys):
+    batches = batches_during_shortage(60, full=range(60))
+    assert not any(batch["x"].is_shared() for batch in batches)
+    assert batches[0]["x"].dtype == torch.uint8 and batches[1]["position"].dtype == torch.int64
+    assert capsys.readouterr().out.count("/dev/shm is full") == 1
+    # PyTorch leaks a descriptor with each failure, and these batches hold 240 arrays
+    assert batches[-1]["descriptors"] - batches[1]["descriptors"] < 10
+
+
+@pytest.mark.timeout(120)
+def test_workers_return_to_dev_shm_after_a_brief_shortage(monkeypatch):
+    is_shared = []
+    receive = data._received
+
+    def noting(batch: dict) -> dict:  # which then copies the tensors
+        is_shared.append(torch.is_tensor(batch["x"]) and batch["x"].is_shared())
+        return receive(batch)
+
+    monkeypatch.setattr(data, "_received", noting)
+    batches_during_shortage(12, full=range(2, 5))
+    assert is_shared[:5] == [True, True, False, False, False]
+    assert all(is_shared[8:])
+
+
+def test_threads_load_where_workers_cannot_start(monkeypatch):
+    """Their locks need room in /dev/shm, too."""
+
+    def refuse(_):
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    monkeypatch.setattr(data.DataLoader, "__iter__", refuse)
+    batches = data.loader(data.Guarded(lambda *_: {}), [[0], [1], [2]], workers=1)
+    assert [batch["position"].item() for batch in batches] == [0, 1, 2]
 
 
 def test_workers_run_with_a_long_tmpdir(tmp_path, monkeypatch):
@@ -287,58 +410,38 @@ def test_workers_run_with_a_long_tmpdir(tmp_path, monkeypatch):
     assert batch["process"] != os.getpid()
 
 
-@pytest.mark.parametrize("protocol", [3, 4, 5])
-def test_a_pickle_takes_its_size_in_memory_once(protocol, tmp_path):
-    videos = [np.full(10**6, number, np.uint8) for number in range(10)]
-    (tmp_path / "a.pkl").write_bytes(pickle.dumps(videos, protocol))
-    tracemalloc.start()
-    loaded = load_pickle(tmp_path / "a.pkl")
-    _, peak = tracemalloc.get_traced_memory()
-    tracemalloc.stop()
-    assert np.array_equal(loaded, videos) and peak < 1.2e7
+@pytest.mark.timeout(120)
+def test_workers_avoid_a_temporary_folder_that_cannot_hold_sockets(monkeypatch, capsys):
+    bind = socket.socket.bind
+
+    def refusing(self, address):
+        if str(address).startswith(folder):
+            raise PermissionError(errno.EPERM, os.strerror(errno.EPERM))
+        bind(self, address)
+
+    with tempfile.TemporaryDirectory(dir="/tmp") as folder:  # tmp_path is too long for a socket
+        monkeypatch.setattr(tempfile, "tempdir", folder)
+        assert data._socket_folder() == folder
+        monkeypatch.setattr(socket.socket, "bind", refusing)
+        assert data._socket_folder() != folder
+        samples = data.Guarded(lambda key, attempt: {"x": np.full(2, key)})
+        batches = list(data.loader(samples, [[0], [1]], workers=1))
+    assert [batch["x"].tolist() for batch in batches] == [[[0, 0]], [[1, 1]]]
+    assert capsys.readouterr().out.count(f"TMPDIR {folder}") == 1
 
 
-def test_a_limit_of_zero_ends_at_the_first_bad_sample():
-    source = batches(read, singles(9), max_bad_fraction=0)
-    assert len(list(islice(source, 4))) == 4
-    with pytest.raises(dist.Failure, match=r"frame_4\.png"):
-        next(source)
+CLEANED = """
+import shutil, tempfile
+from common import data, dist
+def main():
+    tempfile.tempdir = tempfile.mkdtemp(dir="/tmp")
+    batches = data.loader(data.Guarded(lambda *_: {}), [[it] for it in range(9)], workers=1)
+    next(batches)
+    shutil.rmtree(tempfile.tempdir)
+    list(batches)
+dist.run(main)
+"""
 
 
-@pytest.mark.parametrize("workers", [0, 1])
-@pytest.mark.parametrize(("bug", "named"), [("no_such_name", "NameError"), ("{}['x']", "KeyError")])
-def test_a_bug_is_not_taken_for_a_bad_sample(bug, named, workers):
-    log = Logger("unused")
-    source = batches(lambda *_: eval(bug), singles(9), log, workers=workers, max_bad_fraction=1)
-    with pytest.raises(dist.Failure, match=named):
-        next(source)
-    assert log.bad_samples == 0
-
-
-def test_a_set_that_is_smaller_than_a_step_gives_every_rank_every_step(monkeypatch):
-    cfg = config.Config({"batch_size": 2, "accumulation": 1, "overfit": False})
-    read = lambda position, attempt: {"item": data.epoch_item(0, position, 3)}
-    monkeypatch.setattr(dist, "world_size", lambda: 4)
-    items = []
-    for rank in range(4):
-        monkeypatch.setattr(dist, "rank", lambda rank=rank: rank)
-        for (batch,) in islice(batches(read, data.plan(cfg, 0)), 3):
-            items += batch["item"].tolist()
-    assert sorted(items) == [0] * 8 + [1] * 8 + [2] * 8
-
-
-def test_overfit_repeats_the_first_step_whatever_a_step_does_to_it():
-    source = batches(lambda position, _: {"x": np.ones(2)}, singles(9), overfit=True)
-    for (batch,) in islice(source, 3):
-        assert batch["position"].item() == 0 and batch["x"].tolist() == [[1, 1]]
-        batch["x"] += 1
-
-
-@pytest.mark.parametrize(("accumulation", "workers", "ahead"), [(1, 1, 2), (9, 2, 10), (30, 1, 8)])
-def test_workers_prepare_a_whole_step_up_to_8_batches_each(accumulation, workers, ahead):
-    plan = ([number] for number in count())
-    source = batches(lambda *_: {}, plan, accumulation=accumulation, workers=workers)
-    step = next(source)
-    source.close()
-    assert [batch["position"].item() for batch in step] == list(range(accumulation))
-    assert next(plan) == [accumulation + ahead]
+def test_a_cleaned_tmpdir_is_named():
+    assert "TMPDIR" in run("-c", CLEANED, code=2, timeout=120).splitlines()[-1]

@@ -1,8 +1,6 @@
-"""The logs: each step is in them once, they count what they say, and they end no run.
+"""The logs: each step is in them once, they count what they say, and they end no run."""
 
-test_source.py has the record of the code.
-"""
-
+import errno
 import json
 import re
 import time
@@ -16,12 +14,12 @@ import trivial
 from boards import accumulated, logged
 from tensorboard.util import tensor_util
 from trivial_runs import home as home
+from trivial_runs import steps_in
 from trivial_runs import train as train
 
 from common import log
 from common.files import images as io
 from common.log import Logger, due
-from common.tools import inference
 from common.tools.inference import write_points
 
 
@@ -293,8 +291,12 @@ def test_a_closed_pipe_or_terminal_loses_no_line(tmp_path, kind):
     assert texts(tmp_path)[-2:] == ["first", "rank 0: second"]
 
 
-def test_no_scenes_leave_earlier_points_alone(tmp_path):
-    pose = [[1, 0, 0, 0], [0, 1, 0, 0], [0, 0, 1, 0], [0, 0, 0, 1]]
-    inference.write_points(tmp_path, {"scene": ([[0, 0, 1]], [[9, 9, 9]], [pose])})
-    inference.write_points(tmp_path, {})
-    assert len(list(tmp_path.glob("*.points"))) == 1
+def test_a_workspace_that_cannot_be_appended_to_is_named_once(train, monkeypatch, capsys):
+    def without_append(path, mode="r", **options):
+        if mode in ("a", "ab"):
+            raise OSError(errno.ENOTSUP, "Operation not supported")
+        return open(path, mode, **options)
+
+    monkeypatch.setattr(log, "open", without_append, raising=False)
+    output = train().output + capsys.readouterr().err
+    assert output.count("ERROR: cannot log in run") == 1 and steps_in("run")[-1] == 8

@@ -7,6 +7,7 @@ import subprocess
 import sys
 import zipfile
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import runs
@@ -28,7 +29,7 @@ class Set:
 
 @pytest.fixture
 def train(tmp_path, monkeypatch):
-    """Runs a command of trivial.py, whose folder is `mine` with a loss.py: 8 steps."""
+    """Runs the trivial trainer, whose folder is `mine` with a loss.py: 8 steps."""
     monkeypatch.chdir(tmp_path)
     Path("mine/nets").mkdir(parents=True)
     shutil.copy(ROOT / "lbm" / "__init__.py", "mine")
@@ -104,6 +105,13 @@ def test_the_commit_is_named_and_whether_it_was_modified(tmp_path, monkeypatch):
     assert commit_of(tmp_path) == f"git commit {commit} (modified)"
     monkeypatch.setenv("PATH", "")
     assert commit_of(tmp_path) == "no git commit"
+
+
+def test_another_users_checkout_is_not_said_to_have_no_commit(root, monkeypatch):
+    advice = b"fatal: detected dubious ownership\n\tgit config --global --add safe.directory code"
+    error = subprocess.CalledProcessError(128, "git", stderr=advice)
+    monkeypatch.setattr(subprocess, "check_output", mock.Mock(side_effect=error))
+    assert "safe.directory" in source._commit(root)
 
 
 @pytest.mark.expensive

@@ -1,9 +1,7 @@
 """Validation while a network trains: the best weights are kept, and the numbers agree."""
 
-import io
 import json
 import math
-import re
 import shlex
 import signal
 from contextlib import contextmanager
@@ -15,8 +13,6 @@ import pytest
 import runs
 import torch
 import trivial
-from repetitions import one_of
-from systems import NAMES, SYSTEMS, tiny_data
 from trivial_runs import home as home
 from trivial_runs import refusal, table, weight_in
 from trivial_runs import train as train
@@ -25,9 +21,8 @@ from common import checkpoint, lora, provenance
 from common.draw import Sheet, chosen
 from common.files.images import read_image
 from common.log import Logger
-from common.optim import ema_decay
 from common.run_data import RunData
-from common.scores import Measure, Result, run_table
+from common.scores import Measure, Result
 from common.validation import Validation
 from common.workspace import Workspace
 
@@ -349,31 +344,6 @@ def test_a_run_that_only_forgets_keeps_the_initial_weights_and_says_so(capsys):
 # ------------------------------------------------------------------------------ what is shown
 
 
-def test_the_table_has_before_after_and_the_baseline():
-    percent = Measure("rel", "error", "%", 100)
-    row = lambda own, reference: {"own": {"rel": own}, "reference": {"rel": reference}}
-    scores, plane = {0: row(0.3, 0.2), 30: row(0.24, 0.21)}, {"name": "plane"} | row(0.4, 0.35)
-    assert run_table("20 samples", [percent], scores, 30, plane) == [
-        "20 samples",
-        "                       before  after  change  plane",
-        "error (%) ↓             30.00  24.00  -20.0%  40.00",
-        "reference error (%) ↓   20.00  21.00   +5.0%  35.00",
-    ]
-
-
-def test_a_change_of_decibels_is_a_difference():
-    psnr = Measure("psnr", "PSNR", "dB", higher_is_better=True)
-    scores = {0: {"own": {"psnr": 20.0}}, 90: {"own": {"psnr": 21.5}}}
-    assert run_table("", [psnr], scores, 90, {})[2].endswith("20.00  21.50  +1.50 dB")
-
-
-@pytest.mark.parametrize("encoding", ["ascii", "cp1252"])
-def test_words_replace_arrows_that_cannot_be_printed(encoding, monkeypatch):
-    monkeypatch.setattr("sys.stdout", io.TextIOWrapper(io.BytesIO(), encoding))
-    lines = run_table("", [ERROR], {10: {"own": {"error": 1.0}}}, 10, {})
-    assert lines[2].startswith("error (px), lower is better ") and "".join(lines).isascii()
-
-
 def test_the_table_progress_json_and_the_card_have_the_score_of_the_named_weights(train):
     outcome = train(init="a.pt", workspace="my run")
     error = trivial.error_of(outcome.weights[2], [2, 3])
@@ -386,18 +356,6 @@ def test_the_table_progress_json_and_the_card_have_the_score_of_the_named_weight
     assert command[-1] in rows["Weights:"] and weight_in(command[-1]) == outcome.weights[2]
     card = provenance.of_weights("my run", str)["scores"]
     assert card["step"] == 2 and card["sets"]["own"]["now"]["error"] == error
-
-
-@pytest.mark.expensive
-@pytest.mark.parametrize("name", one_of(NAMES, "lbm"))
-def test_the_printed_command_gives_the_score_of_the_table(name, tmp_path, tmp_path_factory):
-    system = SYSTEMS[name]
-    options = (system.validate, {"workers": 0, "max_steps": 2})
-    output = runs.script(*system.words(tiny_data(tmp_path_factory, name), tmp_path, *options))
-    title, score = re.search(r"(?m)^(\w[\w ]*\w).* [↑↓] +(\S+)$", output).groups()
-    evaluated = runs.script(*shlex.split(output.rpartition("Evaluate: python ")[2]))
-    found = re.findall(rf"{title}\D*([\d.]+)", evaluated)
-    assert score in [f"{float(number):#.4g}" for number in found], output + evaluated
 
 
 def test_samples_are_drawn_side_by_side():
@@ -422,9 +380,3 @@ def test_samples_whose_sheet_fails_are_still_scored(monkeypatch, capsys):
 def test_fewer_drawn_samples_are_the_first_ones_of_more():
     assert chosen(50, 4)[:2] == chosen(50, 2) and len(set(chosen(50, 50))) == 50
     assert sorted(chosen(3, 4)) == [0, 1, 2]
-
-
-def test_averages_of_short_runs_span_a_tenth_of_them():
-    assert ema_decay(0, 0.999, False) == 0 and ema_decay(1, 0.999, False) == 0.999
-    assert ema_decay(10**6, 0.999, True) == 0.999
-    assert ema_decay(90, 0.999, True) == pytest.approx(0.91)

@@ -244,11 +244,6 @@ def put_full_disk(first: int, last: int, again: int = 10**9, limit: int = 65536)
     at_place(again, "step", 0, None, lambda: allow(limit))
 
 
-def put_slow_writes(seconds: float) -> None:
-    """Each file of a checkpoint takes so much longer."""
-    wrap(checkpoint, "write", lambda original, *args: time.sleep(seconds) or original(*args))
-
-
 def put_error_during_a_write(step: int, file: str) -> None:
     """All ranks fail in this step. Rank 0's first write is so slow that torchrun sends it SIGTERM
     meanwhile, as it does once another rank has ended. That write leaves `file`.

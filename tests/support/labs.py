@@ -6,7 +6,7 @@ from pathlib import Path
 
 import forks
 import pytest
-from edits import same_state
+from edits import each, same_state
 from runs import checkpoint, difference, metrics, once
 from systems import SYSTEMS, tiny_data
 
@@ -19,6 +19,7 @@ SCALE = 1024
 # As in every fp16 run: the loss is scaled, and the gradient of a step, here the second, overflows
 FP16 = {"scaler": SCALE, "gradient": {"steps": [1], "rank": 0}}
 RANDOM = {"lbm": {"data.augment": "true"}}  # the other trainers augment by default
+shared = each("pi3", repeated=())  # for what is the same code in all five
 
 
 class Lab:

@@ -1,15 +1,12 @@
 """A train.py for a single number, in the form of lbm/train.py and on the real core.
 Its weight moves towards the mean of the numbers in the JSON file `data.root`. It takes 30 ms.
 
-in a test    outcome = trivial.train(home, {"data.root": "train.json", "workspace": "run"})
-as a script  python trivial.py data.root=train.json workspace=run, also under torchrun
+    outcome = trivial.train(home, {"data.root": "train.json", "workspace": "run"})
 
-Its defaults are written to HOME/mine/configs/default.yaml, where a test may edit them. The home of
-the script is the current folder.
+Its defaults are written to HOME/mine/configs/default.yaml, where a test may edit them.
 """
 
 import json
-import sys
 from collections.abc import Callable
 from contextlib import ExitStack, contextmanager, redirect_stdout
 from dataclasses import dataclass, field
@@ -115,19 +112,6 @@ def defaults_of(home: Path) -> Path:
 
 def parse(words: list[str], home: Path) -> Options:
     return parsing.parse(words, __doc__, Schema(defaults_of(home)))
-
-
-@dist.command
-def main() -> None:
-    cfg = parse(sys.argv[1:], Path.cwd())
-    if dist.needs_group():
-        torch.distributed.init_process_group(**dist.group_options(cfg.timeout))
-    launch(cfg, Outcome(), lambda step: None)
-
-
-def launch(cfg: Options, outcome: Outcome, after_step: Callable[[int], None]) -> None:
-    with Logger(cfg.workspace) as log, Workspace(cfg, log) as workspace:
-        loop(cfg, workspace, log, outcome, after_step)
 
 
 def loop(cfg, workspace: Workspace, log: Logger, outcome: Outcome, after_step) -> None:
@@ -264,8 +248,9 @@ def train(
         stack.enter_context(without_board_and_git(real))
         output = stack.enter_context(redirect_stdout(StringIO()))
         try:
-            outcome.cfg = parse(words, home)
-            launch(outcome.cfg, outcome, act)
+            cfg = outcome.cfg = parse(words, home)
+            with Logger(cfg.workspace) as log, Workspace(cfg, log) as workspace:
+                loop(cfg, workspace, log, outcome, act)
         except (dist.Failure, OSError) as error:
             outcome.failure = str(error)
         except ValueError as error:
@@ -306,7 +291,3 @@ class Board:
         pass
 
     add_text = add_scalar = add_image = flush = close = ignore
-
-
-if __name__ == "__main__":
-    dist.run(main)

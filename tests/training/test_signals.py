@@ -1,18 +1,26 @@
-"""Ctrl-C saves a training and ends it by SIGINT, which shells and forks.py report as 130. The
-scripts press it themselves, so that it comes at a known step.
+"""Stop signals and Ctrl-C save a training, and it never exits with 0. Ctrl-C ends it by SIGINT,
+which shells and forks.py report as 130. The runs send the signals themselves, at a known step.
 """
 
 import os
+import re
 import signal
+import sys
+import time
 
 import forks
 import pytest
 import runs
 from edits import Edited, each, only, same_state
 from labs import lab as lab
+from labs import straight as straight
 from repetitions import long_only, one_of, repetition
 from runs import once
+from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from pi3 import train
+
+pytestmark = pytest.mark.expensive
 # As a terminal does, to the process group; and as a scheduler does, to each process
 SEND = """
 def send(number, to_each=False):
@@ -73,7 +81,6 @@ def assert_saved(trainer: Edited, output: str) -> None:
 # ------------------------------------------------------------------------------ one process
 
 
-@pytest.mark.expensive
 @only("pi3")
 @pytest.mark.parametrize(
     ("loader", "sent", "code"),
@@ -88,7 +95,6 @@ def test_a_run_with_an_own_loader_saves(trainer, loader, sent, code, tmp_path_fa
     assert_resumes(trainer, tmp_path_factory)
 
 
-@pytest.mark.expensive
 @only("pi3")
 def test_a_caller_of_main_gets_keyboard_interrupt(trainer):
     trainer.disturb(1, "send(signal.SIGINT)")
@@ -96,7 +102,6 @@ def test_a_caller_of_main_gets_keyboard_interrupt(trainer):
     assert_saved(trainer, trainer.run("run", disturbed=True, code=7))
 
 
-@pytest.mark.expensive
 @only("pi3")
 def test_in_the_last_step_it_still_stops_a_chain_of_commands(trainer):
     trainer.disturb(1, "send(signal.SIGINT)")
@@ -104,7 +109,6 @@ def test_in_the_last_step_it_still_stops_a_chain_of_commands(trainer):
     assert trainer.saved("run") == [2]
 
 
-@pytest.mark.expensive
 @only("pi3")
 @pytest.mark.parametrize(
     "line", one_of(["sets = ", "validation.resume(", "step += 1"], "step += 1")
@@ -143,7 +147,6 @@ def test_pressed_again_during_a_slow_write_it_ends_at_once(trainer, tmp_path_fac
     assert_resumes(trainer, tmp_path_factory)
 
 
-@pytest.mark.expensive
 @only("pi3")
 def test_a_press_that_a_wrapper_repeats_still_saves(trainer):
     """The handler's clock stands still, so that the test does not depend on the machine's load."""
@@ -154,7 +157,6 @@ def test_a_press_that_a_wrapper_repeats_still_saves(trainer):
     assert_saved(trainer, trainer.run("run", disturbed=True, code=130))
 
 
-@pytest.mark.expensive
 @each("pi3")
 def test_it_saves_although_it_also_ends_tee_and_reaches_the_workers(lab):
     """As in `train.py | tee`, whose next line cannot be printed."""
@@ -184,7 +186,6 @@ def dies_of_sigint(*words, **how) -> str:
     return output
 
 
-@pytest.mark.expensive
 @each("pi3", repeated=())
 def test_it_saves_and_stops_a_shell_script(trainer, with_tabulate, tmp_path_factory):
     trainer.before("import ", runs.QUICK_START)
@@ -216,7 +217,6 @@ atexit.register(__import__, "tabulate")  # as PyTorch does in a training
 """
 
 
-@pytest.mark.expensive
 def test_inference_stops_a_shell_script_and_completes_a_users_work(with_tabulate, tmp_path):
     output = dies_of_sigint("-c", UNFINISHED + INFERENCE, tmp_path / "notes", **with_tabulate)
     assert "interrupted: rerun" in output
@@ -226,7 +226,6 @@ def test_inference_stops_a_shell_script_and_completes_a_users_work(with_tabulate
 # ------------------------------------------------------------------------------ torchrun
 
 
-@pytest.mark.expensive
 @only("pi3")
 @pytest.mark.parametrize("receiver", ["all", *long_only("torchrun", "one rank")])
 def test_under_torchrun(trainer, receiver, tmp_path_factory):
@@ -240,3 +239,71 @@ def test_under_torchrun(trainer, receiver, tmp_path_factory):
     trainer.disturb(1, f"{code}\n{wait}")
     assert_saved(trainer, trainer.run("run", {"workers": 1}, ranks=2, disturbed=True, code=None))
     assert_resumes(trainer, tmp_path_factory, ranks=2)
+
+
+# ---------------------------------------------------------------------------- schedulers and sweeps
+
+
+@only("pi3")
+@pytest.mark.parametrize("whom", ["launcher", "gone", "all"])
+def test_stop_signal_to_the_launcher_or_all(lab, whom):
+    """As a scheduler sends it. SIGUSR1 ends torchrun alone, and the ranks notice that it is gone.
+    A second run in the workspace is refused meanwhile.
+    """
+    go = lab.folder / "go"
+    run = lab.start("run", {"workers": 1}, ranks=2, pause={"step": 1, "file": str(go)})
+    run.wait_for("PAUSED")
+    assert "in use by another run" in lab.run("run", code=2)
+    launcher, *others = forks.descendants(run.pid)  # the ranks and their loader workers
+    for pid in [launcher, *others] if whom == "all" else [launcher]:
+        os.kill(pid, signal.SIGUSR1 if whom == "gone" else signal.SIGTERM)
+    time.sleep(3 if whom == "gone" else 1)
+    go.touch()
+    limit = time.monotonic() + 120
+    while any(map(forks.is_alive, others)):
+        assert time.monotonic() < limit, run.output()
+        time.sleep(0.1)
+    output = run.end(None)
+    assert "saved at step 2" in output and lab.newest("run") == 2
+    assert output.count("Traceback") == (whom != "gone"), output[-3000:]  # torchrun's own
+
+
+@only("pi3")
+def test_under_nohup_a_hang_up_stops_nothing(lab):
+    hang_up = {"step": 0, "numbers": [signal.SIGHUP]}
+    lab.run("run", {"max_steps": 2}, ignored=signal.SIGHUP, signal=hang_up)
+    assert lab.newest("run") == 2
+
+
+@each("pi3")
+def test_the_first_process_of_a_container_stops_and_resumes(lab):
+    """The kernel spares it every signal without a handler, as if it ignored them. After a kill, the
+    next container's process has the number that is in the lock file.
+    """
+    short = {"accumulation": 1, "save_every": 0, "max_steps": 2}
+    stop = {"step": 0, "numbers": [signal.SIGTERM]}
+    lab.run("run", short, ignored=signal.SIGTERM, signal=stop, code=143)
+    lab.run("run", short, signal={"step": 1, "numbers": [signal.SIGKILL]}, code=-9)
+    lock = lab.folder / "run/lock"
+    lock.write_text(re.sub(r"pid \d+", f"pid {os.getpid()}", lock.read_text()))
+    assert "resumed at step 1" in runs.script(*lab.words("run", short))
+
+
+@only("pi3")
+@pytest.mark.parametrize("exits", [True, *long_only(False)])
+def test_a_sweeps_own_handler_runs_after_the_save(exits, lab):
+    seen = []
+
+    def handler(number, _):
+        seen.append((number, lab.newest("run")))
+        if exits:
+            sys.exit(7)
+
+    before = signal.signal(signal.SIGTERM, handler)
+    try:
+        with register_optimizer_step_pre_hook(lambda *_: signal.raise_signal(signal.SIGTERM)):
+            code = runs.call(train.main, *lab.words("run", {"save_every": 0})[1:])
+        assert signal.getsignal(signal.SIGTERM) is handler
+    finally:
+        signal.signal(signal.SIGTERM, before)
+    assert seen == [(signal.SIGTERM, 1)] and code == (7 if exits else 143)

@@ -1,19 +1,55 @@
-"""What takes long is no hang. test_faults.py has the hangs; faults.spend lets time pass."""
+"""A hang ends a run and is named; what only takes long does not. `faults.spend` lets time pass."""
 
 import os
+import re
 import signal
 import time
 
+import forks
 import pytest
 import runs
 from edits import each, only
 from labs import lab as lab
+from labs import shared
 
 from common import watch
 from common.stop import Stop
 
 pytestmark = pytest.mark.expensive
 ONE_STEP = {"max_steps": 1, "accumulation": 1}
+
+
+@shared
+def test_hanging_rank_ends_the_run_by_name(lab):
+    output = lab.run("run", ranks=2, hang={"step": 2, "rank": 1}, code=1)
+    assert re.search(r"error: rank 1 \(host .*\) at step 2 in phase 'training'", output)
+    assert lab.newest("run") == 2
+
+
+@each("pi3")
+def test_a_hang_in_the_first_batch_ends_the_run(lab):
+    run = lab.start("run", {"timeout": 1, "workers": 1}, hanging_reader=True)
+    family = set()
+    while run.running(0.2) and "error: " not in run.output():
+        family |= set(forks.descendants(run.pid))
+    try:
+        assert re.search(r"error: .* at step 0 in phase 'data'", run.end(1))
+    finally:
+        for pid in filter(forks.is_alive, family):  # the worker that hangs
+            os.kill(pid, signal.SIGKILL)
+
+
+def test_a_hanging_run_ends_although_it_cannot_print():
+    code = """
+import sys, time
+from common import watch
+sys.stderr = open("/dev/full", "w")
+with watch.watchdog(0.1):
+    watch.at(0, "data")
+    time.sleep(30)
+print("still running", flush=True)
+"""
+    assert "still running" not in runs.run("-c", code, code=1)
 
 
 @each("pi3")
@@ -71,16 +107,3 @@ def test_time_in_suspension_does_not_count(lab):
         os.kill(run.pid, signal.SIGCONT)
     run.end()
     assert lab.newest("run") == 1
-
-
-def test_a_hanging_run_ends_although_it_cannot_print():
-    code = """
-import sys, time
-from common import watch
-sys.stderr = open("/dev/full", "w")
-with watch.watchdog(0.1):
-    watch.at(0, "data")
-    time.sleep(30)
-print("still running", flush=True)
-"""
-    assert "still running" not in runs.run("-c", code, code=1)

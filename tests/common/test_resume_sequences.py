@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 import trivial
+from labs import rows
 from repetitions import long_only
 from trivial import Outcome, error_of, rate_at, reference_error
 from trivial_runs import WEIGHTS, files_in, weight_in
@@ -302,10 +303,6 @@ class Player:
             if last["reference"]["error"] > limit:
                 return
         assert best["own"]["error"] <= last["own"]["error"]
-
-
-def rows(path: Path) -> list[dict]:
-    return [json.loads(line) for line in path.read_text().splitlines()]
 
 
 def curves(folder: Path) -> list[tuple]:

@@ -1,5 +1,9 @@
-"""Ranks on several machines: each is a process in a folder of its own, without torchrun."""
+"""Several ranks train as one process does, and are refused if they differ. A node is a process in a
+folder of its own, without torchrun.
+"""
 
+import json
+import math
 import re
 import shutil
 import signal
@@ -10,10 +14,11 @@ import pytest
 import runs
 import torch
 from edits import each, only
-from labs import STEPS
+from labs import STEPS, Lab, curve, moved, progress
 from labs import lab as lab
 from labs import straight as straight
-from runs import ROOT
+from runs import ROOT, once
+from systems import SYSTEMS
 
 pytestmark = pytest.mark.expensive
 SHORT = {"max_steps": 1, "vis_every": 0}
@@ -151,3 +156,104 @@ def test_a_dead_node_ends_the_other_with_one_line(lab):
     output, _ = on_nodes(lab, words, words, code=None, faults=death)
     assert "another process has exited" in output.splitlines()[-1] and "Traceback" not in output
     assert lab.newest("run") == 1
+
+
+# ------------------------------------------------------------------------------ under torchrun
+
+REPEATABLE = {
+    "lbm": {"model.dropout": 0.0, "model.random_memory_mask_drop": 0.0},
+    # Its untrained gradient is chaotic: at the usual rate, rounding changes the third by a tenth
+    "stereo": {"optimizer.params.0.lr": 1e-10},
+}
+THREE_HELD_OUT = {"pi3": {"val.samples.tartanair": 3}, "mvdiff": {"val.objects": 3}}
+
+
+@pytest.fixture
+def pair(name, tmp_path_factory):
+    """A lab whose "run" has made 3 steps of 2 x 2 batches on two ranks, and has then scored three
+    samples. Its options are in `options`. It has no dropout, which each rank would draw anew.
+    """
+    system = SYSTEMS[name]
+    sizes = system.synth | ({"val_scenes": 3} if "val_scenes" in system.synth else {})
+    data = runs.generated(tmp_path_factory, name, *(f"--{k}={v}" for k, v in sizes.items()))
+    options = system.validate | REPEATABLE.get(name, {}) | THREE_HELD_OUT.get(name, {})
+    options |= {"max_steps": 3, "validate_every": 100, "save_every": 2}
+
+    def make(folder):
+        Lab(name, folder, data).run("run", options, {"accumulation": 2}, ranks=2, no_dropout=True)
+
+    pair = Lab(name, once(tmp_path_factory, f"pair_{name}", make), data)
+    pair.options = options
+    return pair
+
+
+@each("lbm")
+def test_two_ranks_that_accumulate_make_the_steps_of_one_process(lab, pair):
+    lab.run("run", pair.options, {"accumulation": 4}, data=pair.data, no_dropout=True)
+    one, two = lab.folder / "run", pair.folder / "run"
+    assert curve(one, "train/lr") == curve(two, "train/lr")
+    for tag in ("loss/loss", "train/grad_norm"):
+        assert curve(two, tag) == pytest.approx(curve(one, tag), rel=2e-3)
+
+
+@each("lbm")
+def test_the_score_of_two_ranks_is_that_of_the_saved_weights(lab, pair):
+    """Their shares are uneven, and each has its own batch statistics. Step 3 ends no interval."""
+    run = shutil.copytree(pair.folder / "run", lab.folder / "run")
+    assert lab.newest("run") == 3
+    assert json.loads((run / "progress.json").read_text())["count"]["own"] == 3
+    (run / "progress.json").unlink()
+    lab.run("run", pair.options, {"accumulation": 2}, data=pair.data)
+    one, two = (progress(it)["scores"]["3"]["own"] for it in (run, pair.folder / "run"))
+    assert one == pytest.approx(two, rel=1e-5)
+
+
+NO_LABELS = {
+    "lbm": {"visible": False},
+    "stereo": {"disparity_mask": False},
+    "moge": {"depth": math.nan, "depth_mask_fin": False, "depth_mask_inf": False},
+    "pi3": {"depth": 0.0},
+}
+
+
+@pytest.mark.parametrize("name", NO_LABELS)  # each of mvdiff's samples is its own label
+def test_a_rank_without_labels_neither_hangs_nor_spoils_the_step(name, lab):
+    fault = {"rank": 1, "values": NO_LABELS[name]}
+    lab.run("run", {"max_steps": 2}, ranks=2, unlabelled=fault)
+    assert curve(lab.folder / "run", "train/skipped") == {1: 0, 2: 0}
+    assert moved(lab.folder / "run", 1, 2)
+
+
+ONE_TERM = "last: {function: disparity_l1_loss}"
+ONE_TERM += ", initial: {function: initial_disparity_loss, weight: 0}"
+ABLATED = {
+    "lbm": {"loss.uncertainty": 0.0, "loss.visibility": 0.0, "loss.candidates": 0.0},
+    "stereo": {"loss": "{stereo: {" + ONE_TERM + "}}"},
+    "moge": {"loss.synthetic.mask_l2.weight": 0.0},
+    "pi3": {"loss.translation": 0.0, "loss.rotation": 0.0},
+}
+
+
+@pytest.mark.parametrize("name", ABLATED)  # mvdiff has one head
+def test_two_ranks_train_a_network_with_a_head_that_no_loss_reaches(name, lab):
+    """DDP would fail in the second step."""
+    lab.run("run", ABLATED[name], {"max_steps": 2, "accumulation": 2}, ranks=2)
+    assert moved(lab.folder / "run", 1, 2)
+
+
+HAS_A_GROUP = """
+import torch
+from pi3 import train
+
+torch.distributed.init_process_group("gloo")
+train.main()
+torch.distributed.destroy_process_group()
+"""
+
+
+@only("pi3")
+def test_the_process_group_of_a_program_is_used(lab):
+    (lab.folder / "job.py").write_text(HAS_A_GROUP)
+    job = [lab.folder / "job.py", *lab.words("run", {"max_steps": 2}, ranks=2)[1:]]
+    assert "2 processes" in runs.run(*job, ranks=2, PYTHONPATH=str(ROOT))
+    assert lab.newest("run") == 2

@@ -8,6 +8,7 @@ from edits import Edited, only
 from repetitions import long_only, one_of, repetition
 from runs import once, run
 
+pytestmark = pytest.mark.expensive
 slow = pytest.mark.slow
 NUMPY_BUG = "__import__('numpy').stack([[1], [1, 2]])"
 # A function of augment.py that each training sample passes, and the options for that
@@ -59,7 +60,6 @@ def typing(*commands: str) -> str:
     return f"import io, pdb; pdb.sys.stdin = io.StringIO({keys!r}); pdb.set_trace()"
 
 
-@pytest.mark.expensive
 @only("pi3")
 def test_quitting_the_debugger_in_the_data_set_quits(copy):
     plant(copy.project / "pi3" / "augment.py", "crop_image", typing("q"))
@@ -67,7 +67,6 @@ def test_quitting_the_debugger_in_the_data_set_quits(copy):
     assert output.count("(Pdb)") == 1 and "bad sample" not in output and not copy.saved("run")
 
 
-@pytest.mark.expensive
 @pytest.mark.parametrize(
     ("name", "workers", "has_traceback"),
     [
@@ -86,7 +85,6 @@ def test_a_bug_in_the_augmentation(copy, workers, has_traceback):
     assert_named(output, "augment.py", line, has_traceback)
 
 
-@pytest.mark.expensive
 @only("pi3")
 @pytest.mark.parametrize("workers", one_of([0, 1], 1))
 def test_a_typing_error_that_only_some_samples_reach_ends_the_run(copy, workers):
@@ -99,7 +97,6 @@ def test_a_typing_error_that_only_some_samples_reach_ends_the_run(copy, workers)
     assert copy.saved("run") and "bad sample" not in output
 
 
-@pytest.mark.expensive
 @pytest.mark.parametrize(
     ("name", "has_traceback"),
     [("pi3", False), ("pi3", True), ("lbm", False)]
@@ -114,7 +111,6 @@ def test_a_bug_in_drawing(copy, has_traceback):
     assert copy.saved("run") == [2]
 
 
-@pytest.mark.expensive
 @only("moge")
 @pytest.mark.parametrize("has_traceback", one_of([False, True], False))
 def test_a_bug_in_a_sample_of_the_validation(copy, has_traceback):
@@ -125,7 +121,6 @@ def test_a_bug_in_a_sample_of_the_validation(copy, has_traceback):
     assert_named(process.output(), "augment.py", line, has_traceback)
 
 
-@pytest.mark.expensive
 @only("moge")
 @pytest.mark.parametrize("has_traceback", one_of([False, True], False))
 def test_a_bug_in_inference(copy, has_traceback, tmp_path_factory):

@@ -1,0 +1,99 @@
+"""The saved state of optimizers, and the moving average of weights."""
+
+import weakref
+
+import pytest
+import torch
+from runs import difference
+from torch import nn
+
+from common import optim
+from common.optim import ema_decay, load_state_dicts, make_ema, update_ema
+
+
+def stepped(model: torch.nn.Module, parameters, lr: float = 0.1) -> torch.optim.Optimizer:
+    optimizer = torch.optim.AdamW(parameters, lr, fused=True)
+    for parameter in model.parameters():
+        parameter.grad = torch.randn_like(parameter)
+    optimizer.step()
+    return optimizer
+
+
+def test_moments_follow_their_parameters_names_and_rates_the_config():
+    model = torch.nn.Linear(2, 2)
+    old = stepped(model, [model.weight, model.bias])
+    new = stepped(model, [model.bias, model.weight], lr=0.5)
+    optim.load_state_dicts(model, [new], optim.state_dicts(model, [old]))
+    assert not any(difference(new.state[it], old.state[it]) for it in model.parameters())
+    assert new.param_groups[0]["lr"] == 0.5
+    with pytest.raises(ValueError, match="bias"):
+        fewer = stepped(model, [model.weight])
+        optim.load_state_dicts(model, [fewer], optim.state_dicts(model, [old]))
+    with pytest.raises(ValueError, match=r"train\.py"):
+        optim.load_state_dicts(model, [new, new], optim.state_dicts(model, [old]))
+
+
+def test_optimizer_state_of_another_shape_is_refused():
+    """A fused step would write beyond the end of the moments."""
+    narrow, wide = (torch.nn.Linear(width, 1, bias=False) for width in (3, 4))
+    states = optim.state_dicts(narrow, [stepped(narrow, narrow.parameters())])
+    with pytest.raises(ValueError, match="weight"):
+        optim.load_state_dicts(wide, [stepped(wide, wide.parameters())], states)
+
+
+def test_resumed_moments_are_copies():
+    layer = nn.Linear(2, 2)
+    optimizer = torch.optim.AdamW(layer.parameters())
+    moments = {"step": torch.tensor(3.0), "exp_avg": torch.ones(2), "exp_avg_sq": torch.ones(2)}
+    saved = {"state": {0: moments}, "param_groups": [{"param_names": ["bias"]}]}
+    load_state_dicts(layer, [optimizer], [saved])
+    expected = {key: value.clone() for key, value in moments.items()}
+    for value in moments.values():
+        value.zero_()
+    assert not difference(dict(optimizer.state[layer.bias]), expected)
+
+
+# ------------------------------------------------------------------------------ the average
+
+
+def network(tensors: int) -> tuple[nn.Module, nn.Module]:
+    """A network that has moved away from its EMA, and that EMA."""
+    torch.manual_seed(0)
+    model = nn.ParameterList(torch.randn(5) for _ in range(tensors))
+    ema = make_ema(model)
+    for weight in model:
+        weight.data += torch.randn(5)
+    return model, ema
+
+
+@pytest.mark.parametrize("tensors", [1, 64, 65, 200])
+@pytest.mark.parametrize("skipped", [False, True])
+def test_every_tensor_is_averaged_once(tensors, skipped):
+    model, ema = network(tensors)
+    share = torch.tensor(1.0 - skipped) * (1 - 0.9)
+    expected = [old + (new - old) * share for old, new in zip(ema, model, strict=True)]
+    update_ema(ema, model, 0.9, torch.tensor(skipped))
+    assert torch.equal(torch.stack(list(ema)), torch.stack(expected))
+
+
+def test_an_update_holds_the_differences_of_few_tensors_at_once(monkeypatch):
+    subtract = torch._foreach_sub
+    made = []
+    alive = []
+
+    def noting(*arguments):
+        differences = subtract(*arguments)
+        made.extend(map(weakref.ref, differences))
+        alive.append(sum(reference() is not None for reference in made))
+        return differences
+
+    model, ema = network(300)
+    monkeypatch.setattr(torch, "_foreach_sub", noting)
+    update_ema(ema, model, 0.9, torch.tensor(False))
+    assert max(alive) <= 64
+
+
+def test_averages_of_short_runs_span_a_tenth_of_them():
+    assert ema_decay(0, 0.999, False) == 0 and ema_decay(1, 0.999, False) == 0.999
+    assert ema_decay(10**6, 0.999, True) == 0.999
+    assert ema_decay(90, 0.999, True) == pytest.approx(0.91)
