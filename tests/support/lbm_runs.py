@@ -1,6 +1,5 @@
 """A small data set and a training of LBM for several tests."""
 
-import shutil
 from pathlib import Path
 
 from runs import once, run, script
@@ -15,24 +14,16 @@ def clips(tmp_path_factory) -> Path:
 
 
 def trained(tmp_path_factory) -> Path:
-    """The folder of a run of two steps by the flags of the user's document; only to be read. What
-    it printed is in output.txt.
-    """
+    """The folder of a run of two steps on two ranks, by the official flags; only to be read."""
     data = clips(tmp_path_factory)
 
     def make(folder: Path) -> None:
-        document = f"""lbm/train.py --config_path lbm/configs/tiny.yaml --movi_f_root {data}/movi_f
+        official = f"""lbm/train.py --config_path lbm/configs/tiny.yaml --movi_f_root {data}/movi_f
             --tapvid_root {data}/tapvid_davis.pkl --eval_dataset davis
             --epoch_num 150 --lr 5e-4 --wd 1e-5 --bs 1
             --model_save_path {folder} --N 16 --amp"""
         small = """--T 4 --input_size [64,96] --embed_dim 32 --min_points 4 --max_steps 2
             --validate_every 2 --validate_videos 2 --vis_every 2 --log_every 1"""
-        output = run(*document.split(), *small.split(), ranks=2)
-        (folder / "output.txt").write_text(output)
+        run(*official.split(), *small.split(), ranks=2)
 
     return once(tmp_path_factory, "lbm_trained", make)
-
-
-def copy(run_folder: Path, to: Path) -> Path:
-    """A copy of a run to go on with."""
-    return Path(shutil.copytree(run_folder, to))
