@@ -134,3 +134,10 @@ def test_a_tee_needs_no_isatty(monkeypatch):
     with bars.phase("open"):
         assert list(progress_bar(range(3), "count")) == [0, 1, 2]
     assert not "".join(written)
+
+
+def test_only_the_first_rank_has_bars(monkeypatch):
+    for rank in "01":
+        monkeypatch.setenv("RANK", rank)
+        with progress_bar(range(2), "match images") as bar:
+            assert bar.disable == (rank == "1")

@@ -1,13 +1,16 @@
-"""The smallest trees of ScanNet and TartanAir."""
+"""The smallest trees of ScanNet and TartanAir, and what moge converts a tree to."""
 
 import re
 from pathlib import Path
 
 import numpy as np
 from open_scenes import exr_bytes
+from runs import call
 from stereo_trees import put, random_pair
 
 from common.images import write_image
+from moge.readers import read_index, read_instance
+from moge.tools import data as moge_data
 from stereo.codec import encode_pfm
 
 IMAGE = random_pair(0, (24, 32))[0]
@@ -40,3 +43,9 @@ def scannet(root: Path, scene: str) -> None:
         write_files(root / scene, f"color/{i}.jpg", f"depth/{i}.png")
         put(root / scene / f"pose/{i}.txt", f"1 0 0 {i / 10}\n0 1 0 0\n0 0 1 0\n0 0 0 1".encode())
     put(root / scene / "intrinsic/intrinsic_depth.txt", b"30 0 16 0\n0 30 12 0\n0 0 1 0\n0 0 0 1")
+
+
+def convert(source: Path, out: Path, *options, code: int = 0) -> list[dict]:
+    """Runs moge's convert, and returns the instances that it has written."""
+    assert call(moge_data.main, "convert", source, out, *options) == code
+    return [read_instance(out / name) for name in read_index(out)]

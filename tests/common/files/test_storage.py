@@ -1,7 +1,10 @@
-"""No cache serves a file's old content, and an unchanged file is read once."""
+"""common/files/storage.py: listing and reading. No cache serves a file's old content, and an
+unchanged file is read once.
+"""
 
 import json
 import os
+import re
 import shutil
 from pathlib import Path
 from unittest import mock
@@ -13,18 +16,15 @@ import pytest
 from common import scope
 from common.files import packed, storage
 from common.files.cameras import read_camera
-from common.files.images import read_image
+from common.files.disk import write_bytes
+from common.files.images import read_png16
 from common.rgbd import frames, scenes, tartanair
 from common.tools import commands
-from common.user_data import UserSet
+from lbm.readers import load_npy, load_pickle
 from mvdiff.inference.masks import find_mask
 from pi3.layouts import eth3d, nrgbd, re10k, tum
 from stereo import calibration
 from synth.mvdiff import read_fitted
-
-
-def training():
-    return scope.running(scope.Command(print, is_training=True))
 
 
 def write(path: Path, content: str | np.ndarray) -> Path:
@@ -44,14 +44,43 @@ def age(folder: Path, time: int = 1_000_000) -> None:
         os.utime(path, (time, time))
 
 
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "cp1252"])
+def test_text_keeps_its_umlauts(encoding, tmp_path):
+    (tmp_path / "a.txt").write_bytes("küche\r\n".encode(encoding))
+    assert storage.read_text(tmp_path / "a.txt") == "küche\n"
+
+
+def test_missing_files_are_named(tmp_path):
+    for read in (storage.load_npy, load_npy, load_pickle, read_png16):
+        with pytest.raises(FileNotFoundError, match="gone"):
+            read(tmp_path / "gone")
+
+
+@pytest.mark.parametrize("odd", ["yard\tnorth", "yard\nnorth", os.fsdecode(b"K\xfcche")])
+@pytest.mark.parametrize("file", ["{}/left.png", "hall/{}.png"])
+def test_a_name_that_no_list_can_hold_is_refused(file, odd, tmp_path):
+    write_bytes(tmp_path / file.format(odd))
+    with pytest.raises(ValueError, match=re.escape(repr(odd)[1:-1])) as found:
+        storage.walk(tmp_path)
+    assert str(found.value).isprintable()
+
+
+def test_other_odd_names_are_listed(tmp_path):
+    """A Mac stores a folder's icon as `Icon` and a carriage return."""
+    files = ["Icon\r", os.fsdecode(b"K\xfcche.txt"), "Küche 照/a b.png"]
+    for file in files:
+        write_bytes(tmp_path / file)
+    assert storage.walk(tmp_path)[0] == sorted(files)
+
+
+# ------------------------------------------------------------------------------ until_changed
+
+
 @pytest.fixture
 def counted():
     """A cached reader, and the mock that counts its real reads."""
     read = mock.Mock(side_effect=lambda path, *_: storage.read_text(path))
     return storage.until_changed(lambda *arguments: read(*arguments)), read
-
-
-# ------------------------------------------------------------------------------ until_changed
 
 
 @pytest.mark.parametrize("is_old", [False, True])
@@ -96,38 +125,20 @@ def test_the_latest_results_are_kept_by_their_arguments(tmp_path):
     assert calls == list("abcb")
 
 
-def test_a_packed_set_that_is_replaced_is_opened_anew(counted, tmp_path, monkeypatch):
+def test_a_replaced_packed_set_is_opened_anew_but_once_in_a_command(counted, tmp_path, monkeypatch):
     monkeypatch.setattr(packed, "PACKED", {})
     text_of, _ = counted
+    sample = lambda: text_of(storage.open_root(tmp_path / "packed") / "a.txt")
     for text in ("one", "two"):
+        shutil.rmtree(tmp_path / "packed", ignore_errors=True)
         write(tmp_path / "set" / "a.txt", text)
         commands.pack(tmp_path / "set", tmp_path / "packed")
-        assert text_of(storage.open_root(tmp_path / "packed") / "a.txt") == text
-        shutil.rmtree(tmp_path / "packed")
-
-
-def test_a_command_asks_a_packed_set_for_its_version_once(counted, tmp_path, monkeypatch):
-    monkeypatch.setattr(packed, "PACKED", {})
-    text_of, _ = counted
-    write(tmp_path / "set" / "a.txt", "one")
-    commands.pack(tmp_path / "set", tmp_path / "packed")
-    sample = lambda: text_of(storage.open_root(tmp_path / "packed") / "a.txt")
-    with training():
+        assert sample() == text
+    with scope.running(scope.Command(print, is_training=True)):
         sample()
         with mock.patch.object(packed.Packed, "load") as request:
-            assert sample() == "one"
+            assert sample() == "two"
     request.assert_not_called()
-
-
-def test_a_command_builds_a_class_once_and_the_next_one_again(tmp_path):
-    notes = tmp_path / "notes"
-    code = f"def Train():\n    with open({str(notes)!r}, 'a') as file:\n"
-    path = write(
-        tmp_path / "mine.py", f"{code}        return [{{}}] * (file.tell() + file.write('x'))"
-    )
-    for count in (1, 2):
-        with training():
-            assert [len(UserSet(f"{path}:Train")) for _ in range(2)] == [count, count]
 
 
 # ------------------------------------------------------------------------------ each cache
@@ -206,77 +217,18 @@ CACHES = {
 }
 
 
-def write_version(folder: Path, name: str, number: int) -> None:
-    """Write only what differs from the version before, as a user would."""
-    files_of, _ = CACHES[name]
-    for file, content in files_of(number).items():
-        if number == 1 or not np.array_equal(content, files_of(1).get(file)):
-            write(folder / file, content)
-
-
 @pytest.mark.parametrize("name", CACHES)
-def test_a_rewritten_file_is_served_anew(name, tmp_path):
-    _, version_in = CACHES[name]
-    write_version(tmp_path / "set", name, 1)
+def test_a_reader_reads_a_file_again_only_when_it_has_changed(name, tmp_path):
+    files_of, version_in = CACHES[name]
+    folder = tmp_path / "set"
+    for file, content in files_of(1).items():
+        write(folder / file, content)
     age(tmp_path)
-    assert version_in(tmp_path / "set") == 1
-    write_version(tmp_path / "set", name, 2)
-    assert version_in(tmp_path / "set") == 2
-
-
-@pytest.mark.parametrize("name", CACHES)
-def test_an_unchanged_file_is_not_read_again(name, tmp_path):
-    _, version_in = CACHES[name]
-    write_version(tmp_path / "set", name, 1)
-    age(tmp_path)
-    version_in(tmp_path / "set")
+    assert version_in(folder) == 1
     with mock.patch.object(storage, "read_file", wraps=storage.read_file) as read:
-        assert version_in(tmp_path / "set") == 1
+        assert version_in(folder) == 1
     read.assert_not_called()
-
-
-# ------------------------------------------------------------------------------ 16-bit frames
-
-
-def ramp(low: int, high: int) -> np.ndarray:
-    return np.linspace(low, high, 32 * 32).reshape(32, 32).astype(np.uint16)
-
-
-@pytest.mark.parametrize(
-    "first, second",
-    [((0, 65535), (0, 4095)), ((0, 1023), (0, 4095)), ((29000, 30000), (31000, 32000))],
-    ids=["fewer bits", "more bits", "warmer"],
-)
-def test_a_replaced_image_has_its_own_brightness(first, second, tmp_path):
-    for limits in (first, second):
-        image = read_image(write(tmp_path / "upload.png", ramp(*limits)))
-        assert image.mean() == pytest.approx(127.5, abs=1)
-
-
-def test_a_series_shares_one_range_which_follows_new_frames(tmp_path):
-    dark = write(tmp_path / "frame_0.png", ramp(0, 1023))
-    assert read_image(dark).max() == 255
-    bright = write(tmp_path / "frame_1.png", ramp(0, 4095))
-    other = write(tmp_path / "other.png", ramp(0, 1023))
-    assert [read_image(it).max() for it in (bright, dark, other, dark)] == [255, 63, 255, 63]
-
-
-def test_shuffled_reads_from_many_folders_list_none_of_them_again(tmp_path):
-    paths = [write(tmp_path / str(n) / "0.png", ramp(0, 4095)) for n in range(20)]
-    for path in paths:
-        read_image(path)
-    with mock.patch.object(storage, "list_files", wraps=storage.list_files) as listing:
-        assert {read_image(path).max() for path in paths} == {255}
-    assert listing.call_count == 0
-
-
-def test_a_series_is_measured_once(tmp_path):
-    paths = [write(tmp_path / f"{n}.png", ramp(0, 4095 if n == 0 else 1023)) for n in range(12)]
-    age(tmp_path)
-    assert read_image(paths[0]).max() == 255
-    with (
-        mock.patch.object(storage, "list_files") as listing,
-        mock.patch.object(cv2, "imdecode", wraps=cv2.imdecode) as decode,
-    ):
-        assert {read_image(path).max() for path in paths[1:]} == {63}
-    assert (listing.call_count, decode.call_count) == (0, 11)
+    for file, content in files_of(2).items():
+        if not np.array_equal(content, files_of(1).get(file)):  # as a user would
+            write(folder / file, content)
+    assert version_in(folder) == 2

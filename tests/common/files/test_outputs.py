@@ -1,6 +1,4 @@
-"""common/files/outputs.py: which files a command may replace, and what is left if it fails.
-test_writing_commands.py holds every command to that rule.
-"""
+"""common/files/outputs.py: which files a command may replace, and what is left if it fails."""
 
 import errno
 import json
@@ -17,8 +15,7 @@ from failing_disk import FAULTS, breakdowns
 from repetitions import one_of
 
 from common.errors import DiskFull
-from common.files.disk import replacing
-from common.files.outputs import InTheWay, Item, Outputs, check_file, locked
+from common.files.outputs import InTheWay, Item, Outputs, check_file, content_of, locked
 from common.tools.inference import write_points
 
 ITEM = Item("a", ["a.txt", "maps/a.txt"])
@@ -199,6 +196,17 @@ def test_another_source_of_the_same_name_is_refused(tmp_path):
     assert set(content(new / "out").values()) == {"new"}
 
 
+def test_a_source_is_recognised_by_its_content_wherever_it_lies(tmp_path):
+    def write_from(source: Path):
+        write(tmp_path / "out", ITEM._replace(source=source, content=content_of(source)))
+
+    write_from(put(tmp_path / "one/a.jpg", "first"))
+    write_from(put(tmp_path / "two/b.jpg", "first"))
+    (tmp_path / "two/b.jpg").unlink()  # so by its name, the next one would be that one, moved
+    with pytest.raises(InTheWay, match=r"two/b\.jpg"):
+        write_from(put(tmp_path / "three/b.jpg", "other"))
+
+
 def test_a_folder_that_cannot_be_written_is_refused_first(tmp_path):
     with pytest.raises(OSError, match=r"out cannot be written \(.*file is a file\)"):
         Outputs(put(tmp_path / "file") / "out", "test").check([])
@@ -223,19 +231,6 @@ def test_each_item_costs_the_same_among_ten_times_as_many(tmp_path, monkeypatch)
     assert 0 < calls(100) <= calls(10)
 
 
-def test_a_single_file_is_replaced_once_it_is_complete(tmp_path):
-    path = put(tmp_path / "model.onnx", "good")
-    with pytest.raises(SystemExit), replacing(path) as new:
-        put(new, "bad")
-        raise SystemExit
-    assert [file.name for file in tmp_path.iterdir()] == [path.name] and path.read_text() == "good"
-    with replacing(path) as new:
-        put(new, "better")
-    assert content(tmp_path) == {"model.onnx": "better"}
-    with replacing(Path(os.devnull)) as new:
-        assert new == Path(os.devnull)
-
-
 def test_a_single_file_is_no_input_and_no_checkpoint(tmp_path):
     weight = torch.nn.Parameter(torch.ones(1))
     torch.save({"model": {"weight": weight}}, tmp_path / "exported.pt")
@@ -250,6 +245,9 @@ def test_a_single_file_is_no_input_and_no_checkpoint(tmp_path):
             check_file(tmp_path / "exported.pt", [given])
     check_file(tmp_path / "exported.pt", [tmp_path], is_result=lambda path: True)
     check_file(tmp_path / "new.pt", [tmp_path])
+    for unwritable in (tmp_path / "checkpoint", tmp_path / "model.pt/scores.json"):
+        with pytest.raises(OSError, match=r"is a (folder|file)"):
+            check_file(unwritable, [])
 
 
 def test_an_earlier_result_takes_room_until_it_is_replaced(tmp_path, monkeypatch):
@@ -290,6 +288,26 @@ def test_a_folder_has_one_writer_and_keeps_no_trace_of_the_lock(tmp_path):
     assert not list(tmp_path.iterdir())
 
 
+def test_a_file_system_without_locks_works(tmp_path, monkeypatch, capsys):
+    def unsupported(*_):
+        raise OSError(errno.ENOLCK, "No locks available")
+
+    monkeypatch.setattr("fcntl.flock", unsupported)
+    with locked(tmp_path / "new/out"):
+        assert "is not locked" in capsys.readouterr().err
+    assert not list(tmp_path.iterdir())
+
+
+def test_outputs_refuse_a_url_but_not_a_folder_with_a_colon(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with pytest.raises(OSError, match=r"URL.*gs://"):
+        Outputs("gs://bucket/results", "infer.py").check([])
+    assert not os.listdir(tmp_path)
+    Path("gs:").mkdir()
+    for folder in ("gs:/results", "12:30/results", "runs/best:/results"):
+        Outputs(folder, "infer.py").check([])
+
+
 # ------------------------------------------------------------------------------ set aside
 
 
@@ -319,6 +337,14 @@ def test_disposable_results_are_deleted(tmp_path):
     for name in ("1.txt", "2.txt"):
         write(tmp_path, Item("a", is_disposable=True), names=[name])
     assert content(tmp_path) == {"2.txt": "result"}
+
+
+def test_keep_earlier_sets_aside_only_the_files_that_change(tmp_path):
+    with write_maps(tmp_path, 0, 1).resuming(MAPS, keep_earlier=True) as stage:
+        put(stage.folder / "maps/0.txt", "result")
+        put(stage.folder / "maps/1.txt", "RESULT")
+    aside = {".set_aside/1/maps/1.txt": "result"}
+    assert content(tmp_path) == {"maps/0.txt": "result", "maps/1.txt": "RESULT"} | aside
 
 
 def test_a_removed_result_is_set_aside_and_a_released_one_is_the_users(tmp_path):
@@ -419,6 +445,7 @@ def test_a_result_is_refused_if_a_file_that_it_keeps_is_deleted_meanwhile(tmp_pa
 
 # ------------------------------------------------------------------------------ skipping, resuming
 
+
 JOB = MAPS._replace(job="new")
 
 
@@ -500,6 +527,7 @@ def test_a_killed_process_shows_no_file_and_claims_none(tmp_path):
 
 
 # ------------------------------------------------------------------------------ every fault
+
 
 EARLIER_JOB = MAPS._replace(job="old")
 OLD = {"maps/0.txt": "old", "maps/1.txt": "old", "maps/2.txt": "old", "maps/same.txt": "same"}

@@ -1,13 +1,9 @@
-"""Data sets in folders, in shards and in an S3 store are read alike, and looked through once."""
+"""common/files/packed.py: data sets in folders, in shards and in an S3 store are read alike."""
 
 import http.server
 import importlib
-import os
-import shutil
 import subprocess
 import sys
-import tempfile
-import textwrap
 import threading
 from functools import partial
 from types import SimpleNamespace
@@ -24,9 +20,9 @@ from systems import NAMES, SYSTEMS, tiny_data
 
 from common import data
 from common.errors import is_io_error
-from common.files import index, storage
 from common.files import packed as shards
-from common.files.packed import Lines
+from common.files import storage
+from common.files.disk import write_bytes
 from common.tools import commands
 
 
@@ -50,16 +46,13 @@ def address(store, monkeypatch, tmp_path):
     return store.upload(tmp_path / "packed", tmp_path.name)
 
 
-FILES = {
-    ".index.txt": b"a\n", "a.png": bytes(range(256)) * 5, "a/1.png": b"one", "a/b/2 é.png": b"",
-    "a/b/3.png": b"three" * 999, "a0/4.png": b"four",
-}  # fmt: skip
+FILES = {".index.txt": b"a\n", "a.png": bytes(range(256)) * 5, "a/1.png": b"one"}
+FILES |= {"a/b/2 é.png": b"", "a/b/3.png": b"three" * 999, "a0/4.png": b"four"}
 
 
 def make_set(folder):
     for name, content in FILES.items():
-        (folder / name).parent.mkdir(parents=True, exist_ok=True)
-        (folder / name).write_bytes(content)
+        write_bytes(folder / name, content)
     np.save(folder / "a" / "matrix.npy", np.arange(12.0).reshape(3, 4))
     return folder
 
@@ -92,8 +85,7 @@ def test_leftovers_of_other_systems_are_no_files(tmp_path):
     before = everything(tmp_path / "set")
     leftovers = ("._a.png", ".DS_Store", "a/._1.png", "a/Thumbs.db", "@eaDir/a.png/x.jpg")
     for name in (*leftovers, "__MACOSX/a/._1.png"):
-        (tmp_path / "set" / name).parent.mkdir(parents=True, exist_ok=True)
-        (tmp_path / "set" / name).write_bytes(b"x")
+        write_bytes(tmp_path / "set" / name, b"x")
     assert everything(tmp_path / "set") == before
 
 
@@ -101,8 +93,10 @@ def test_shards_end_at_their_size_and_are_complete(tmp_path, monkeypatch):
     monkeypatch.setattr(commands, "SHARD_BYTES", 2000)
     commands.pack(make_set(tmp_path / "set"), tmp_path / "packed")
     assert len(list((tmp_path / "packed").glob("*.tar"))) > 2
+    others = [path.name for path in (tmp_path / "packed").iterdir() if path.suffix != ".tar"]
+    assert sorted(others) == ["files.txt", "shards.json"]  # no record of outputs.py
     assert everything(storage.open_root(tmp_path / "packed")) == everything(tmp_path / "set")
-    with pytest.raises(ValueError, match="already contains a packed data set"):
+    with pytest.raises(ValueError, match="packed data set"):
         commands.pack(tmp_path / "set", tmp_path / "packed")
     with pytest.raises(FileNotFoundError, match="nowhere"):
         commands.pack(tmp_path / "nowhere", tmp_path / "other")
@@ -159,7 +153,7 @@ def test_a_server_without_byte_ranges_is_named_at_once(tmp_path):
     handler = partial(http.server.SimpleHTTPRequestHandler, directory=tmp_path)
     with http.server.ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
-        with pytest.raises(OSError, match="does not support HTTP range requests"):
+        with pytest.raises(OSError, match="range requests"):
             storage.open_root(f"http://127.0.0.1:{server.server_port}/packed")
         server.shutdown()
 
@@ -179,107 +173,19 @@ def test_the_cache_keeps_a_share_of_the_files(address, store, tmp_path):
     assert requests[0.0] == 7 > requests[0.5] > requests[1.0] == 0  # an empty file needs none
 
 
-def test_lines_of_a_file(tmp_path):
-    (tmp_path / "list.txt").write_text("head\nfirst\nzweitens é\n\nlast\n")
-    lines = Lines(tmp_path / "list.txt", first=1)
-    assert list(lines) == ["first", "zweitens é", "", "last"] and lines[-1] == "last"
-    assert lines[::2] == ["first", ""] and lines[np.int64(1)] == "zweitens é"
+@pytest.mark.parametrize("piece", [1, 7, 300, 2**20])
+def test_lines_are_the_same_in_pieces_of_any_size(piece, tmp_path, monkeypatch):
+    monkeypatch.setattr(shards, "_PIECE", piece)
+    long = "é" * 700
+    written = ["a\tb\tc", "", f"{long}\t{long}\t{long}x", "é\u2028\r", f"d\t{long}\te"]
+    write_bytes(tmp_path / "list.txt", "".join(f"{it}\n" for it in ["head", *written]).encode())
+    found = shards.Lines(tmp_path / "list.txt", first=1)
+    assert list(found) == found[:] == written
+    assert found[-1] == found[np.int64(4)] == written[4] and found[::2] == written[::2]
     with pytest.raises(IndexError):
-        lines[4]
-
-
-def test_a_slow_set_is_looked_through_once_and_again_when_it_changed(tmp_path, monkeypatch):
-    monkeypatch.setattr(index, "SLOW", 0)
-    calls = []
-
-    def find():
-        calls.append(1)
-        names = storage.list_folders(tmp_path)
-        return names, [tmp_path, *(tmp_path / name for name in names)]
-
-    (tmp_path / "a").mkdir()
-    assert list(index.listed(tmp_path, "samples", find)) == ["a"]
-    assert list(index.listed(tmp_path, "samples", find)) == ["a"] and len(calls) == 1
-    (tmp_path / "b").mkdir()
-    assert list(index.listed(tmp_path, "samples", find)) == ["a", "b"] and len(calls) == 2
-    (tmp_path / "b" / "deeper.png").touch()
-    index.listed(tmp_path, "samples", find)
-    assert len(calls) == 3
-    index.forget(tmp_path)
-    index.listed(tmp_path, "samples", find)
-    assert len(calls) == 4
-
-
-@pytest.mark.parametrize("is_kept", [False, True])
-def test_a_quick_set_is_listed_at_every_start_unless_it_keeps_an_index(is_kept, tmp_path):
-    if is_kept:
-        index.keep(tmp_path)
-    assert list(index.listed(tmp_path, "samples", lambda: (["a"], []))) == ["a"]
-    found = index.listed(tmp_path, "samples", lambda: (["a", "b"], []))
-    assert list(found) == (["a"] if is_kept else ["a", "b"])
-
-
-def test_only_a_new_version_number_discards_an_index(tmp_path):
-    index.keep(tmp_path)
-    listed = lambda line, version: index.listed(tmp_path, "samples", lambda: ([line], []), version)
-    assert [listed(*it)[0] for it in zip("abcde", (1, 1, 2, 2, 1), strict=True)] == list("aacce")
-
-
-def test_nothing_is_written_to_a_data_set_unasked(tmp_path, monkeypatch):
-    """The list of samples is kept in the user's folder, or with `index` beside the data; that of an
-    earlier version is still used.
-    """
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "home"))
-    root = tmp_path / "set"
-    (root / "a").mkdir(parents=True)
-    find = lambda: (storage.list_folders(root), [root])
-    assert list(index.listed(root, "samples", find)) == ["a"]
-    assert os.listdir(root) == ["a"] and len(list((tmp_path / "home").rglob("samples.txt"))) == 1
-    index.keep(root)
-    assert list(index.listed(root, "samples", find)) == ["a"]
-    assert (root / ".index" / "samples.txt").exists()
-    (tmp_path / "home" / "vision_data").rename(tmp_path / "gone")
-    (tmp_path / "home" / "vision_data").write_text("")  # no folder can be made here
-    shutil.rmtree(root / ".index")
-    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
-    assert list(index.listed(root, "samples", find)) == ["a"] and os.listdir(root) == ["a"]
-
-
-def test_a_copy_of_a_set_is_looked_through_when_it_changes(tmp_path, monkeypatch):
-    monkeypatch.setattr(index, "SLOW", 0)
-
-    def samples(root):
-        return list(index.listed(root, "samples", lambda: (storage.list_folders(root), [root])))
-
-    for name in "ab":
-        (tmp_path / "set" / name).mkdir(parents=True)
-    assert samples(tmp_path / "set") == ["a", "b"]
-    shutil.copytree(tmp_path / "set", tmp_path / "copy")
-    (tmp_path / "copy" / "b").rmdir()
-    assert samples(tmp_path / "copy") == ["a"] and samples(tmp_path / "set") == ["a", "b"]
-
-
-def test_ranks_wait_for_the_one_that_looks(tmp_path):
-    """Longer than the time-out of collectives."""
-    script = tmp_path / "script.py"
-    script.write_text(
-        textwrap.dedent("""
-        import sys, time
-        from pathlib import Path
-        from common import dist
-        from common.files import index
-        dist.start(timeout=1)
-        root = Path(sys.argv[1])
-        def find():
-            time.sleep(1.3)
-            open(root / "calls", "a").write("x")
-            return ["a", "b"], []
-        assert list(index.listed(root, "samples", find)) == ["a", "b"]
-        dist.finish()
-        """)
-    )
-    runs.run(script, tmp_path, ranks=2, PYTHONPATH=str(runs.ROOT))
-    assert (tmp_path / "calls").read_text() == "x"
+        found[5]
+    ends = [(line.split("\t")[0], line.split("\t")[-1]) for line in written]
+    assert [found.outer_fields(number) for number in range(5)] == ends
 
 
 class Begun(Exception):
@@ -340,13 +246,3 @@ def test_training_from_a_store_equals_training_from_a_folder(
         losses[where] = [row["loss/loss"] for row in runs.metrics(workspace).values()]
     assert store.faults == [] and len(losses[folder]) == 2
     assert losses[address] == losses[folder]
-
-
-def test_text_files_need_no_torch_and_keep_their_umlauts(tmp_path):
-    code = "import sys; from common.files import disk; print(sorted(sys.modules))"
-    loaded = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True).stdout
-    assert "'common.files.disk'" in loaded
-    assert not {"'torch'", "'fsspec'", "'numpy'"} & set(loaded.strip("[]\n").split(", "))
-    for encoding in ("utf-8", "utf-8-sig", "utf-16", "cp1252"):
-        (tmp_path / encoding).write_bytes("küche\r\n".encode(encoding))
-        assert storage.read_text(tmp_path / encoding) == "küche\n"

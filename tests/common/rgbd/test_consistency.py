@@ -1,4 +1,6 @@
-"""Mistakes in images with depth, cameras and poses are named by what the pictures show."""
+"""common/rgbd/consistency.py: mistakes in depth, cameras and poses are named by what the images
+show.
+"""
 
 import cv2
 import numpy as np
@@ -6,7 +8,7 @@ import pytest
 from pi3_walks import HEIGHT, WIDTH, walk
 from repetitions import one_of
 
-from common.images import read_image
+from common.files.images import read_image
 from common.rgbd import consistency as fit
 from common.rgbd.consistency import View
 from moge import agreement as moge

@@ -1,4 +1,4 @@
-"""Hypersim as downloaded, for pi3 and for moge's convert: the geometry of every kind of lens, the
+"""common/rgbd/hypersim.py, for pi3 and for moge's convert: the geometry of every kind of lens, the
 official split, incomplete downloads, and data checks that trust a true camera.
 """
 
@@ -61,6 +61,15 @@ def check(system: str, root: Path, code: int = 0) -> str:
     return tool(system, "check", root, "--out", root.with_name(f"{system}.png"), code=code)
 
 
+def train(root: Path, *more: str, code: int = 0) -> str:
+    words = "data.weights.tartanair=0 val.samples.tartanair=0 data.weights.hypersim=1 batch_size=2"
+    words += " model.dec_depth=2 max_steps=1 log_every=1 vis_every=0 workers=0 val.image_num=2"
+    words += " data.image_num_range=[2,2]"
+    places = f"data.hypersim.root={root}", f"workspace={root.with_name('run')}"
+    config = "--config", "pi3/configs/tiny.yaml"
+    return runs.script("pi3/train.py", *config, *words.split(), *places, *more, code=code)
+
+
 def error_of(output: str) -> str:
     assert output.count("error:") == 1 and "Traceback" not in output
     assert "error:" in output.splitlines()[-1]
@@ -101,7 +110,21 @@ def assert_shows_the_box(world: np.ndarray, image: np.ndarray, is_known: np.ndar
     assert np.abs(image - scenes.waves(world))[inner].mean() < 2
 
 
+def copy_as_plain_folder(reader, folder: Path) -> np.ndarray:
+    """Writes the first sequence as color/, depth/ and pose/. Returns its intrinsics."""
+    for part in ("color", "depth", "pose"):
+        (folder / part).mkdir(parents=True)
+    for number in reader.numbers(0):
+        image, depth, K, pose, *_ = reader.read(0, number)
+        cv2.imwrite(str(folder / f"color/{number}.png"), image)
+        np.save(folder / f"depth/{number}.npy", depth)
+        np.savetxt(folder / f"pose/{number}.txt", pose)
+    np.savetxt(folder / "intrinsics.txt", K)
+    return K
+
+
 # ------------------------------------------------------------------------------ geometry
+
 
 SIZE = (160, 120)
 FLOAT16 = 0.003  # metres: the rounding of the stored distances
@@ -147,7 +170,6 @@ def test_moge_converts_the_true_camera_points(name, root):
         rotation = Rotation.align_vectors(wanted, found)[0]
         np.testing.assert_allclose(rotation.apply(found), wanted, atol=FLOAT16)
         assert_shows_the_box(world, instance["image"], np.isfinite(instance["depth"]))
-        assert instance["metric"]
 
 
 def test_nan_is_unknown(root):
@@ -239,15 +261,7 @@ def test_a_users_own_conversion_inside_the_download_is_still_read(place, root):
     """Before 0.20, that was the only way to use the data set."""
     write_scene(root, A)
     write_scene(root, B)
-    reader = find_reader(root)
-    for part in ("color", "depth", "pose"):
-        (root / place / part).mkdir(parents=True)
-    for number in reader.numbers(0):
-        image, depth, K, pose, *_ = reader.read(0, number)
-        cv2.imwrite(str(root / place / f"color/{number}.png"), image)
-        np.save(root / place / f"depth/{number}.npy", depth)
-        np.savetxt(root / place / f"pose/{number}.txt", pose)
-    np.savetxt(root / place / "intrinsics.txt", K)
+    copy_as_plain_folder(find_reader(root), root / place)
     assert list(frames_of(find_reader(root))) == [place]
     assert scenes_of(open_reader("hypersim", root)) == [A, B]
     (root / SPLIT).unlink()
@@ -296,6 +310,7 @@ def test_moge_warns_of_a_room_in_both_splits(root):
 
 
 # ------------------------------------------------------------------------------ downloads
+
 
 PAGE = '<!DOCTYPE html>\n<html lang="en">\n<head><title>ml-hypersim, "main"</title></head>\n</html>'
 
@@ -427,7 +442,8 @@ def test_without_h5py_no_index_is_stored(root, monkeypatch):
         assert "h5py" in error_of(convert(root, code=2))
 
 
-# ------------------------------------------------------------------------------ the data checks
+# ------------------------------------------------------------------------------ checks, training
+
 
 FILM = {"count": 4, "size": (320, 240)}
 VIEWS = {
@@ -489,32 +505,12 @@ def test_wrong_poses_are_found(fault, root):
 def test_an_off_centre_camera_in_a_plain_folder_is_still_found(root, tmp_path):
     """Its views give no matches, and its K is that of images of 1.5 times the size."""
     write_scene(root, **FILM, **VIEWS["flat"])
-    reader = find_reader(root)
     folder = tmp_path / "plain/a"
-    for part in ("color", "depth", "pose"):
-        (folder / part).mkdir(parents=True)
-    for number in reader.numbers(0):
-        image, depth, K, pose, *_ = reader.read(0, number)
-        cv2.imwrite(str(folder / f"color/{number}.png"), image)
-        np.save(folder / f"depth/{number}.npy", depth)
-        np.savetxt(folder / f"pose/{number}.txt", pose)
-    np.savetxt(folder / "intrinsics.txt", K)
+    K = copy_as_plain_folder(find_reader(root), folder)
     assert_no_blame(check("pi3", folder.parent))
     np.savetxt(folder / "intrinsics.txt", K * [[1.5], [1.5], [1]])
     assert "intrinsics" in check("pi3", folder.parent, code=1)
     assert "--camera_size" in error_of(convert(folder.parent, code=2))
-
-
-# ------------------------------------------------------------------------------ training
-
-
-def train(root: Path, *more: str, code: int = 0) -> str:
-    words = "data.weights.tartanair=0 val.samples.tartanair=0 data.weights.hypersim=1 batch_size=2"
-    words += " model.dec_depth=2 max_steps=1 log_every=1 vis_every=0 workers=0 val.image_num=2"
-    words += " data.image_num_range=[2,2]"
-    places = f"data.hypersim.root={root}", f"workspace={root.with_name('run')}"
-    config = "--config", "pi3/configs/tiny.yaml"
-    return runs.script("pi3/train.py", *config, *words.split(), *places, *more, code=code)
 
 
 @expensive

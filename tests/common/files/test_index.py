@@ -1,30 +1,120 @@
-"""Network disks: calls that are slow or fail, and indexes that several jobs share."""
+"""common/files/index.py: a large set is listed once, several jobs can share its index, and an
+outage of the disk is never stored in it.
+"""
 
 import errno
 import json
 import os
-import socket
+import shutil
 import tempfile
-import threading
+import textwrap
 from functools import partial
 from pathlib import Path
 
-import numpy as np
 import pytest
+import runs
 from large_sets import add_scenes, age, scenes_of
-from runs import script
-from test_real_recordings import write_drive
 
-from common import data, errors, overlap
 from common.files import disk, index, storage
 from common.rgbd.co3d import co3d_sequences
-from pi3 import agreement
 from pi3.readers import open_reader
 
 
-@pytest.fixture(autouse=True)
-def warnings_come_again():
-    disk.tell_once.cache_clear()
+def test_a_slow_set_is_looked_through_once_and_again_when_it_changed(tmp_path, monkeypatch):
+    monkeypatch.setattr(index, "SLOW", 0)
+    calls = []
+
+    def find():
+        calls.append(1)
+        names = storage.list_folders(tmp_path)
+        return names, [tmp_path, *(tmp_path / name for name in names)]
+
+    (tmp_path / "a").mkdir()
+    assert list(index.listed(tmp_path, "samples", find)) == ["a"]
+    assert list(index.listed(tmp_path, "samples", find)) == ["a"] and len(calls) == 1
+    (tmp_path / "b").mkdir()
+    assert list(index.listed(tmp_path, "samples", find)) == ["a", "b"] and len(calls) == 2
+    (tmp_path / "b" / "deeper.png").touch()
+    index.listed(tmp_path, "samples", find)
+    assert len(calls) == 3
+    index.forget(tmp_path)
+    index.listed(tmp_path, "samples", find)
+    assert len(calls) == 4
+
+
+@pytest.mark.parametrize("is_kept", [False, True])
+def test_a_quick_set_is_listed_at_every_start_unless_it_keeps_an_index(is_kept, tmp_path):
+    if is_kept:
+        index.keep(tmp_path)
+    assert list(index.listed(tmp_path, "samples", lambda: (["a"], []))) == ["a"]
+    found = index.listed(tmp_path, "samples", lambda: (["a", "b"], []))
+    assert list(found) == (["a"] if is_kept else ["a", "b"])
+
+
+def test_only_a_new_version_number_discards_an_index(tmp_path):
+    index.keep(tmp_path)
+    listed = lambda line, version: index.listed(tmp_path, "samples", lambda: ([line], []), version)
+    assert [listed(*it)[0] for it in zip("abcde", (1, 1, 2, 2, 1), strict=True)] == list("aacce")
+
+
+def test_nothing_is_written_to_a_data_set_unasked(tmp_path, monkeypatch):
+    """The list of samples is kept in the user's folder, or with `index` beside the data; that of an
+    earlier version is still used.
+    """
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "home"))
+    root = tmp_path / "set"
+    (root / "a").mkdir(parents=True)
+    find = lambda: (storage.list_folders(root), [root])
+    assert list(index.listed(root, "samples", find)) == ["a"]
+    assert os.listdir(root) == ["a"] and len(list((tmp_path / "home").rglob("samples.txt"))) == 1
+    index.keep(root)
+    assert list(index.listed(root, "samples", find)) == ["a"]
+    assert (root / ".index" / "samples.txt").exists()
+    (tmp_path / "home" / "vision_data").rename(tmp_path / "gone")
+    (tmp_path / "home" / "vision_data").write_text("")  # no folder can be made here
+    shutil.rmtree(root / ".index")
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    assert list(index.listed(root, "samples", find)) == ["a"] and os.listdir(root) == ["a"]
+
+
+def test_a_copy_of_a_set_is_looked_through_when_it_changes(tmp_path, monkeypatch):
+    monkeypatch.setattr(index, "SLOW", 0)
+
+    def samples(root):
+        return list(index.listed(root, "samples", lambda: (storage.list_folders(root), [root])))
+
+    for name in "ab":
+        (tmp_path / "set" / name).mkdir(parents=True)
+    assert samples(tmp_path / "set") == ["a", "b"]
+    shutil.copytree(tmp_path / "set", tmp_path / "copy")
+    (tmp_path / "copy" / "b").rmdir()
+    assert samples(tmp_path / "copy") == ["a"] and samples(tmp_path / "set") == ["a", "b"]
+
+
+def test_ranks_wait_for_the_one_that_looks(tmp_path):
+    """Longer than the time-out of collectives."""
+    script = tmp_path / "script.py"
+    script.write_text(
+        textwrap.dedent("""
+        import sys, time
+        from pathlib import Path
+        from common import dist
+        from common.files import index
+        dist.start(timeout=1)
+        root = Path(sys.argv[1])
+        def find():
+            time.sleep(1.3)
+            open(root / "calls", "a").write("x")
+            return ["a", "b"], []
+        assert list(index.listed(root, "samples", find)) == ["a", "b"]
+        dist.finish()
+        """)
+    )
+    runs.run(script, tmp_path, ranks=2, PYTHONPATH=str(runs.ROOT))
+    assert (tmp_path / "calls").read_text() == "x"
+
+
+# ------------------------------------------------------------------------------ network disks
 
 
 def failing(function, path: Path):
@@ -32,56 +122,10 @@ def failing(function, path: Path):
 
     def call(target, *arguments, **options):
         if str(target) == str(path):
-            raise error_of(errno.EIO)
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
         return function(target, *arguments, **options)
 
     return call
-
-
-def error_of(number: int) -> OSError:
-    return OSError(number, os.strerror(number))
-
-
-# ------------------------------------------------------------------------------ failures
-
-
-@pytest.mark.parametrize("name", ["EIO", "ESTALE", "ETIMEDOUT", "ENOTCONN"])
-def test_an_error_of_the_disk_is_recognised_inside_other_errors(name):
-    error = error_of(getattr(errno, name))
-    with pytest.raises(OSError, match=r"pose\.txt") as wrapped, disk.blame("pose.txt"):
-        raise error
-    assert errors.is_io_error(error)
-    assert errors.is_io_error(wrapped.value)
-
-
-@pytest.mark.parametrize("error", [*map(error_of, (errno.ENOENT, errno.EACCES)), ValueError("bad")])
-def test_other_errors_are_facts_about_the_data(error):
-    faults = []
-    with errors.skipping(faults):
-        raise error
-    assert len(faults) == 1 and not errors.is_io_error(error)
-
-
-def test_a_job_can_start_while_its_index_is_forgotten(tmp_path, monkeypatch):
-    monkeypatch.setattr(index, "SLOW", 0)
-    add_scenes(tmp_path, "scannet", range(2))
-    age(tmp_path)
-    open_reader("scannet", tmp_path)
-    times_of = index.times_of
-    monkeypatch.setattr(index, "times_of", lambda *it: index.forget(tmp_path) or times_of(*it))
-    assert len(open_reader("scannet", tmp_path)) == 2
-
-
-def test_an_unreadable_split_of_co3d_is_not_taken_for_none(tmp_path, monkeypatch):
-    splits = tmp_path / "set_lists.json"
-    splits.write_text('{"train": []}')
-    monkeypatch.setattr(os, "stat", failing(os.stat, splits))
-    monkeypatch.setattr(Path, "read_bytes", failing(Path.read_bytes, splits))
-    with pytest.raises(OSError, match=os.strerror(errno.EIO)):
-        co3d_sequences([], splits, "train")
-
-
-# ------------------------------------------------------------------------------ listings
 
 
 @pytest.mark.parametrize(
@@ -110,7 +154,23 @@ def test_a_folder_on_a_failing_disk_is_not_taken_for_missing(tmp_path, monkeypat
         storage.is_dir(tmp_path)
 
 
-# ------------------------------------------------------------------------------ shared indexes
+def test_an_unreadable_split_of_co3d_is_not_taken_for_none(tmp_path, monkeypatch):
+    splits = tmp_path / "set_lists.json"
+    splits.write_text('{"train": []}')
+    monkeypatch.setattr(os, "stat", failing(os.stat, splits))
+    monkeypatch.setattr(Path, "read_bytes", failing(Path.read_bytes, splits))
+    with pytest.raises(OSError, match=os.strerror(errno.EIO)):
+        co3d_sequences([], splits, "train")
+
+
+def test_a_job_can_start_while_its_index_is_forgotten(tmp_path, monkeypatch):
+    monkeypatch.setattr(index, "SLOW", 0)
+    add_scenes(tmp_path, "scannet", range(2))
+    age(tmp_path)
+    open_reader("scannet", tmp_path)
+    times_of = index.times_of
+    monkeypatch.setattr(index, "times_of", lambda *it: index.forget(tmp_path) or times_of(*it))
+    assert len(open_reader("scannet", tmp_path)) == 2
 
 
 @pytest.mark.parametrize("is_shared", [False, True], ids=["in the cache", "in the set"])
@@ -128,9 +188,9 @@ def test_a_mapped_list_is_neither_replaced_nor_removed(event, is_shared, tmp_pat
     before = mapped.path.stat().st_ino, mapped.path.read_bytes()
 
     if event == "index":
-        script("pi3/tools/data.py", "index", root)
+        runs.script("pi3/tools/data.py", "index", root)
     elif event == "check":  # it fails, as these scenes have no real images
-        script("pi3/tools/data.py", "check", root, "--out", tmp_path / "check.png", code=1)
+        runs.script("pi3/tools/data.py", "check", root, "--out", tmp_path / "check.png", code=1)
     elif event == "new scene":
         add_scenes(root, "scannet", [2])
     else:
@@ -150,18 +210,6 @@ def test_indexing_again_restores_a_lost_or_damaged_list(damage, tmp_path, monkey
     assert list(index.listed(tmp_path, "samples", find)) == ["a", "b"]
 
 
-def test_two_jobs_with_one_process_id_can_write_the_same_file(tmp_path):
-    """Containers number their processes alike."""
-
-    def interrupted():
-        yield b"first "
-        disk.write_whole(tmp_path / "file", [b"the second job"])
-        yield b"job"
-
-    disk.write_whole(tmp_path / "file", interrupted())
-    assert {it.name: it.read_bytes() for it in tmp_path.iterdir()} == {"file": b"first job"}
-
-
 def test_two_jobs_with_one_process_id_can_index_the_same_set(tmp_path):
     other = []
 
@@ -175,6 +223,9 @@ def test_two_jobs_with_one_process_id_can_index_the_same_set(tmp_path):
     assert list(lines) == list(other[0]) == ["a", "b"]
     assert lines.path.stat().st_ino == other[1]
     assert sorted(it.suffix for it in lines.path.parent.iterdir()) == [".list", ".txt"]
+
+
+# ------------------------------------------------------------------------------ released versions
 
 
 # Each file that defines a `find` for `index.listed`, and the hash that 0.18 to 0.22 stored for it
@@ -257,62 +308,3 @@ def test_0_18_does_not_take_a_new_index_for_an_empty_one(tmp_path):
     open_reader("scannet", tmp_path)
     header = json.loads((tmp_path / ".index/scannet.txt").read_text())
     assert header["code"] != HASHES["common/rgbd/scannet.py"]
-
-
-# ------------------------------------------------------------------------------ slow files
-
-
-def write_files(folder: Path, count: int) -> list[Path]:
-    files = [folder / f"{number}.png" for number in range(count)]
-    for number, file in enumerate(files):
-        disk.write_bytes(file, bytes(number + 1))
-    return files
-
-
-def test_a_save_waits_for_32_training_files_at_a_time(tmp_path, monkeypatch):
-    """One by one, they would outlast the watchdog, and the time that is left after SIGTERM."""
-    files = write_files(tmp_path / "images", 64)
-    together = threading.Barrier(32, timeout=20)
-
-    def image_id(*arguments):
-        together.wait()
-        return disk.image_id(*arguments)
-
-    monkeypatch.setattr(overlap, "image_id", image_id)
-    images = [(file.name, file) for file in files]
-    overlap.write_trained(tmp_path, set(), images, print)
-    stored = json.loads((tmp_path / overlap.TRAINED_ON).read_text())
-    assert stored["images"] == [list(disk.image_id(file)) for file in files]
-
-
-@pytest.mark.timeout(120)
-def test_workers_avoid_a_temporary_folder_that_cannot_hold_sockets(monkeypatch, capsys):
-    bind = socket.socket.bind
-
-    def refusing(self, address):
-        if str(address).startswith(folder):
-            raise error_of(errno.EPERM)
-        bind(self, address)
-
-    with tempfile.TemporaryDirectory(dir="/tmp") as folder:  # tmp_path is too long for a socket
-        monkeypatch.setattr(tempfile, "tempdir", folder)
-        assert data._socket_folder() == folder
-        monkeypatch.setattr(socket.socket, "bind", refusing)
-        assert data._socket_folder() != folder
-        samples = data.Guarded(lambda key, attempt: {"x": np.full(2, key)})
-        batches = list(data.loader(samples, [[0], [1]], workers=1))
-    assert [batch["x"].tolist() for batch in batches] == [[[0, 0]], [[1, 1]]]
-    assert capsys.readouterr().out.count(f"TMPDIR {folder}") == 1
-
-
-# ------------------------------------------------------------------------------ settings
-
-
-@pytest.mark.expensive
-def test_a_warning_that_blames_traffic_also_names_the_option_for_the_poses(tmp_path):
-    root = write_drive(tmp_path, 0.4, -0.4, -1.5, unit=3.7)  # the van is parked
-    for file in root.glob("pose/*.txt"):
-        np.savetxt(file, np.linalg.inv(np.loadtxt(file)))
-    (warning,) = agreement.check([open_reader("folder", root)])
-    assert "vehicles" in warning
-    assert "data.folder.poses=world_to_camera" in warning

@@ -1,5 +1,5 @@
 """Every command keeps the rule of common/files/outputs.py. A new script or subcommand fails
-`test_every_command_is_listed` until it is in one of the tables here.
+`test_every_command_is_listed` until it is in a table of tests/support/writing_commands.py.
 """
 
 import json
@@ -7,117 +7,29 @@ import os
 import re
 import shutil
 import sys
-from importlib import import_module
 from pathlib import Path
 
 import cv2
 import numpy as np
-import open_scenes
 import pi3_downloads
 import pytest
 import runs
 import stereo_trees
 import torch
-from boards import accumulated
+from archives import all_stored, stored_by
 from repetitions import long_only, one_of, repetition
 from runs import ROOT
-from videos import make_video, moving
+from videos import moving
+from writing_commands import COLLAGE, FILES, FOLDERS, MOGE, OWN_RULE, PI3, RELEASED, SETS
+from writing_commands import SLOW_FOLDERS, SMALL, WEIGHTS, files_in, label, name_of
+from writing_commands import home as home
+from writing_commands import start as start
 
-from common import dist
+from common.files.images import read_image, write_image
 from common.files.outputs import Outputs
-from common.images import read_image, write_image
-from common.tools.commands import pack
-
-RELEASED = ROOT / "tests" / "released"
-import surface
-from archives import all_stored, stored_by
+from lbm.readers import load_frames, load_pickle, load_tracks
 
 pytestmark = pytest.mark.usefixtures("run_opencv_once")
-
-SMALL = "--checkpoint small"
-MOGE = f"{SMALL} --num_tokens 16 --fov_x 60"
-STEREO = f"stereo/infer.py {{in}}/left {{in}}/right {SMALL} --iters 1 --scale 1"
-PI3 = f"{SMALL} --pixel_limit 1200"
-COLLAGE = "synth/collage/__main__.py"
-VIEW = "{data}/mvdiff/000/00000/rgb_000_front.png"
-# Commands that write into the folder {out}. {in} holds inputs with the names that {data} uses, too.
-FOLDERS = [
-    f"lbm/infer.py {{in}}/clip/frames {SMALL} --grid 2 --csv --out {{out}}",
-    f"lbm/infer.py {{in}}/0000.mp4 {SMALL} --grid 2 --no_video --out {{other}} --labels {{out}}",
-    "lbm/tools/data.py convert {in}/clip {out} --frames 2 --stride 1",
-    "lbm/tools/data.py prepare {data}/lbm/movi_f --out {out}",
-    "lbm/tools/data.py pack {data}/lbm/movi_f {out}",
-    f"{COLLAGE} lbm {{out}} --photos {{in}}/left --clips 1 --frames 2 --height 32 --width 32",
-    f"{STEREO} --format png --intrinsics {{in}}/K.txt --out {{out}}",
-    f"{STEREO} --out {{other}} --labels {{out}}",
-    "stereo/tools/data.py convert {data}/stereo/train {out}",
-    "stereo/tools/data.py textures {out} --pairs 1",
-    "stereo/tools/data.py pack {data}/stereo/train {out}",
-    f"{COLLAGE} stereo {{out}} --photos {{in}}/left --pairs 1 --height 32 --width 64",
-    f"stereo/eval.py --data {{data}}/stereo/train {SMALL} --iters 1 --limit 1 --no_check"
-    " --exclude {out}/.index.txt --exclude_above 0",
-    f"moge/infer.py {{in}}/left {MOGE} --glb --out {{out}}",
-    f"moge/infer.py {{in}}/left {MOGE} --out {{other}} --labels {{out}}",
-    f"moge/infer.py {{in}}/0000.mp4 {MOGE} --out {{out}}",
-    f"moge/infer.py {{in}}/left/0.png {SMALL} --num_tokens 16 --panorama --out {{out}}",
-    "moge/tools/data.py convert {data}/pi3 {out}",
-    "moge/tools/data.py pack {data}/moge {out}",
-    "moge/vis_data.py {data}/moge --ply -o {out}",
-    f"moge/eval.py --data {{data}}/moge {SMALL} --num_tokens 16 --limit 1 --no_check"
-    " --out {other}/a.json --pictures {out}",
-    f"moge/eval.py --data {{data}}/moge {SMALL} --num_tokens 16 --limit 1 --no_check"
-    " --out {out}.json --dump_gt --dump_pred",
-    f"pi3/infer.py {{in}}/left {PI3} --colmap --out {{out}}",
-    f"pi3/infer.py {{in}}/0000.mp4 {PI3} --interval 1 --out {{out}}",
-    "pi3/tools/data.py convert {data}/pi3/scene0000_00 {out}",
-    "pi3/tools/data.py pack {data}/pi3 {out}",
-    f"pi3/eval.py --data {{data}}/pi3 {SMALL} --width 56 --metrics pose --no_check"
-    " --pictures {out}",
-    f"mvdiff/infer.py {{in}}/00000.png {SMALL} --steps 1 --out {{out}}",
-    f"mvdiff/infer.py {{in}}/00000.png {SMALL} --steps 1 --published --out {{out}}",
-    "mvdiff/tools/data.py convert {in}/turntable {out} --resolution 16",
-    "mvdiff/tools/data.py prepare {data}/mvdiff --resolution 16 --out {out}",
-    "mvdiff/tools/data.py pack {data}/mvdiff {out}",
-    "mvdiff/tools/convert.py -i small -o {out}",
-    f"mvdiff/eval.py --data {{data}}/mvdiff {SMALL} --steps 1 --limit 1 --guidance 1 --no_check"
-    " --pictures 1 --picture_dir {out}",
-]
-SLOW_FOLDERS = ["synth/tiny_parts.py --data {data}/mvdiff --minutes 0.001 --out {out}"]
-# These have a rule of their own for {out}, and are only aimed at data
-TRAIN = "steps=1 max_steps=1 batch_size=1 workers=0 validate_every=0 vis_every=0 data.check=false"
-SETS = {"lbm": "lbm/movi_f", "stereo": "stereo/train", "moge": "moge", "pi3": "pi3"}
-SETS["mvdiff"] = "mvdiff"
-OWN_RULE = [
-    *(f"{name}/train.py --config {{in}}/{name}.yaml {TRAIN} workspace={{out}}" for name in SETS),
-    *(f"{name}/tools/data.py index {{out}}" for name in SETS),
-    *(f"synth/__main__.py {name} {{out}} --scenes 1" for name in (*SETS, "rooms")),
-    "mvdiff/tools/data.py cache {out} --config {in}/mvdiff.yaml data.check=false",
-]
-# Commands that write the one file {file}, and what they read: {weights}, or all below {data}/...
-FILES = {
-    **{f"{name}/eval.py --data {{read}} {SMALL} --out {{file}}": SETS[name] for name in SETS},
-    **{f"{name}/tools/data.py check {{read}} --out {{file}}": SETS[name] for name in SETS},
-    **{f"{name}/tools/data.py check {{read}} --exclude {{file}}": SETS[name] for name in SETS},
-    f"pi3/tools/benchmark.py --data {{read}} {SMALL} --frames a.json --out {{file}}": "pi3",
-    "mvdiff/tools/mesh.py {read} --out a.ply --turntable {file}": "mvdiff/000/00000",
-    "stereo/tools/data.py recode {file} {file}": "stereo/train/left/disparity",
-}
-WEIGHTS = [
-    *(f"{it}/eval.py --data {{data}}/{SETS[it]} --checkpoint {{read}} --out {{file}}"
-      for it in SETS),
-    *(f"{name}/export.py --checkpoint {{read}} --out {{file}}" for name in list(SETS)[:4]),
-    *(f"{name}/tools/convert.py -i {{read}} -o {{file}}" for name in list(SETS)[:4]),
-    *(f"{name}/tools/convert.py -i {{read}} -o {{file}} --lora_only" for name in SETS),
-]  # fmt: skip
-
-
-def name_of(command: str) -> str:
-    script, first, *_ = command.split()
-    return f"{script} {first}" if script.endswith(("/data.py", "__main__.py")) else script
-
-
-def label(command: str) -> str:
-    return f"{name_of(command)} {' '.join(re.findall(r'--(?:labels|pan|pub|dump_g)|mp4', command))}"
 
 
 def without(commands, pattern: str) -> list[str]:
@@ -149,85 +61,6 @@ def test_every_command_is_listed():
                 found |= {f"{script} {name}" for name in commands} or {script}
     found.discard("synth/__init__.py")
     assert found == set(map(name_of, [*FOLDERS, *SLOW_FOLDERS, *OWN_RULE, *FILES, *WEIGHTS]))
-
-
-@pytest.fixture(scope="module")
-def home(tmp_path_factory) -> Path:
-    """in/ and data/, the inputs; layouts/NAME/, a data set in each supported layout."""
-    home = tmp_path_factory.mktemp("commands")
-    data = shutil.copytree(RELEASED / "data", home / "data")
-    write_inputs(home / "in", data)
-    layouts = home / "layouts"
-    for name, root in SETS.items():
-        shutil.copytree(data / root, layouts / name)
-    inner = {"moge-instances": "moge/train", "pi3-sequence": "pi3/scene0000_00"}
-    inner |= {"mvdiff-objects": "mvdiff/000", "stereo-images": "stereo/train/left/disparity"}
-    for name, root in inner.items():
-        shutil.copytree(data / root, layouts / name)
-    shutil.copytree(home / "in/clip", layouts / "lbm-own")
-    stereo_trees.put(layouts / "lbm-tapvid/tapvid_davis.pkl", b"\x80\x04}\x8c\x01a}s.")
-    pack(data / "moge", layouts / "any-packed")
-    for form, (_, files) in stereo_trees.forms(*stereo_trees.random_pair(0)).items():
-        for path, content in files.items():
-            stereo_trees.put(layouts / f"public-stereo-{form}" / path, content)
-    for name, write in pi3_downloads.WRITERS.items():
-        write(layouts / f"public-{name}")
-    views = open_scenes.render_scene(2)
-    open_scenes.write_wai(layouts / "public-wai/yard", views)
-    open_scenes.write_omega(layouts / "public-omega/yard", views)
-    return home
-
-
-def write_inputs(folder: Path, data: Path) -> None:
-    frames = moving(8, 32, 64)
-    names = ["0", "0000"]
-    for name, frame in zip(names, frames, strict=False):
-        write_image(folder / f"left/{name}.png", frame)
-        write_image(folder / f"right/{name}.png", np.roll(frame, -3, 1))
-        write_image(folder / f"clip/frames/{name}.png", frame)
-        write_image(folder / f"train/color/{name}.png", frame)
-        stereo_trees.put(folder / f"train/depth/{name}.npy", np.float32(frame[..., 0] / 99 + 1))
-    (folder / "train/intrinsics.txt").write_text("60 60 31.5 15.5\n")
-    (folder / "K.txt").write_text("60 0 31.5 0 60 15.5 0 0 1\n0.1\n")
-    tracks = np.random.default_rng(0).uniform(5, 25, (2, 8, 2))
-    images = [f"{name}.png" for name in names]
-    np.savez(
-        folder / "clip/tracks.npz", frames=images, tracks=tracks, visible=np.ones((2, 8), bool)
-    )
-    make_video(folder / "0000.mp4", frames[:2])
-    view = Path(VIEW.format(data=data))
-    shutil.copy(view, folder / "00000.png")
-    (folder / "turntable/00000").mkdir(parents=True)
-    for number in range(8):
-        shutil.copy(view, folder / f"turntable/00000/{number}.png")
-    for name, root in SETS.items():
-        text = (ROOT / name / "configs/tiny.yaml").read_text()
-        root = name if name in ("lbm", "stereo") else root
-        (folder / f"{name}.yaml").write_text(text.replace(f"data/tiny/{name}", str(data / root)))
-
-
-@pytest.fixture
-def start(home, tmp_path, capsys, monkeypatch):
-    """start(command, **paths) runs it in this process, and returns its exit code and output."""
-    monkeypatch.chdir(tmp_path)
-
-    def start(command: str, *more: str, **paths: Path) -> tuple[int, str]:
-        paths = {"in": home / "in", "data": home / "data", "other": tmp_path / "other"} | paths
-        script, *words = command.format_map(paths).split()
-        capsys.readouterr()
-        if script == "synth/__main__.py":
-            code = runs.call(import_module("synth.__main__").main, *words, *more)
-        else:
-            main = import_module(script.removesuffix(".py").replace("/", ".")).main
-            code = runs.call(lambda: dist.run(main), *words, *more)
-        return code, "".join(capsys.readouterr()) + str(code)
-
-    return start
-
-
-def files_in(folder: Path) -> dict[str, bytes]:
-    files = [path for path in folder.rglob("*") if path.is_file() and ".written" not in path.parts]
-    return {path.relative_to(folder).as_posix(): path.read_bytes() for path in files}
 
 
 def one_of_each_kind(names) -> list[str]:
@@ -301,7 +134,7 @@ def test_a_command_replaces_its_own_files_only(command, start, tmp_path, monkeyp
     if " pack " in command:  # a complete one is never replaced
         (out / "shards.json").unlink()
         own.discard("shards.json")
-    own -= {"README.md", "LICENSE"}  # if edited, they are kept and stop nothing: test_sharing.py
+    own -= {"README.md", "LICENSE"}  # if edited, they are kept and stop nothing
     for name in one_of_each_kind(name for name in own if not name.startswith("tb/")):
         (out / name).write_bytes(b"the user's")
         before = files_in(out)
@@ -338,11 +171,6 @@ def test_a_users_files_are_kept_with_or_without_a_record(command, start, tmp_pat
             output += more
             assert_kept(planted, out, output)
         assert code in (0, 1), (case, output)
-
-
-def test_a_complete_packed_set_has_no_record(home):
-    names = {path.name for path in (home / "layouts/any-packed").iterdir()}
-    assert names == {"00000.tar", "files.txt", "shards.json"}
 
 
 def aim_at(layouts: list[Path], command: str, start, tmp_path: Path) -> None:
@@ -432,6 +260,7 @@ def test_folders_of_a_released_version_are_written_again(system, version, start,
 
 
 # ------------------------------------------------------------------------------ nothing lost
+
 
 # Options that pass the parser, and fail later
 WRONG = {
@@ -574,8 +403,6 @@ def test_an_image_and_a_video_of_one_name_lose_no_result(order, start, tmp_path)
 
 
 def test_a_video_that_fails_keeps_its_clips_and_stays_held_out(start, tmp_path):
-    from lbm.readers import load_pickle
-
     for name in "abc":
         write_clip(tmp_path / "clips" / name, 4)
     command = "lbm/tools/data.py convert clips out --frames 2 --val 1"
@@ -684,8 +511,6 @@ def test_a_second_source_with_the_same_names_is_refused(command, start, home, tm
 
 
 def test_no_video_is_both_trained_on_and_held_out(start, tmp_path):
-    from lbm.readers import load_pickle
-
     for name, options in {"a": "", "b": "--val 1", "c": ""}.items():
         write_clip(tmp_path / name, 6)
         start(f"lbm/tools/data.py convert {name} out --frames 2 {options}")
@@ -695,8 +520,6 @@ def test_no_video_is_both_trained_on_and_held_out(start, tmp_path):
 
 
 def test_prepare_follows_the_originals_and_keeps_the_only_copy(start, tmp_path):
-    from lbm.readers import load_frames, load_tracks
-
     write_clip(tmp_path / "clip", 2)
     start("lbm/tools/data.py convert clip out --frames 2")
     folder = tmp_path / "out/kubric/clip_0000"
@@ -718,8 +541,6 @@ def test_prepare_follows_the_originals_and_keeps_the_only_copy(start, tmp_path):
 
 
 def test_frames_that_prepare_did_not_write_are_set_aside_with_their_clip(start, tmp_path):
-    from lbm.readers import load_frames
-
     write_clip(tmp_path / "clip", 2)
     command = "lbm/tools/data.py convert clip out --frames 2"
     start(command)
@@ -744,15 +565,10 @@ def test_a_curated_index_stays(start, home, tmp_path):
 @pytest.mark.expensive
 def test_check_writes_into_its_data_set_again(start, home, tmp_path):
     shutil.copytree(home / "data/stereo/train", tmp_path / "set")
+    check = "stereo/tools/data.py check set --out set/look.png --exclude set/bad.txt --workers 1"
+    score = f"stereo/eval.py --data set {SMALL} --iters 1 --no_check --out set/a.json"
     for _ in range(2):
-        command = (
-            "stereo/tools/data.py check set --out set/look.png --exclude set/bad.txt --workers 1"
-        )
-        assert start(command)[0] in (0, 1)
-        assert (
-            start(f"stereo/eval.py --data set {SMALL} --iters 1 --no_check --out set/a.json")[0]
-            == 0
-        )
+        assert start(check)[0] in (0, 1) and start(score)[0] == 0
     assert read_image(tmp_path / "set/look.png").any()
 
 
@@ -781,134 +597,3 @@ def test_old_views_and_meshes_go(start, tmp_path):
         assert start(command, "--domain", "color")[0] == 0
     kinds = {name.partition("_")[0] for name in files_in(tmp_path / "out/00000")}
     assert kinds == {"rgb", "grid.png"}
-
-
-@pytest.mark.expensive
-def test_a_trainings_curves_stay_in_tensorboard(start, tmp_path):
-    from torch.utils.tensorboard import SummaryWriter
-
-    with SummaryWriter(tmp_path / "out/tb") as board:
-        board.add_scalar("loss", 1.0, 5)
-    for _ in range(2):
-        assert start(f"pi3/infer.py {{in}}/left {PI3} --out out")[0] == 0
-    events = accumulated(tmp_path / "out/tb")
-    assert [event.step for event in events.Scalars("loss")] == [5]
-    assert len(events.Tensors("scene_VERTEX")) == 1
-
-
-# ------------------------------------------------------------------------------ shared files
-
-# Runs a script with umask 002 and without root's right to ignore the modes of files
-AS_USER = """
-import ctypes, os, runpy, sys
-if os.getuid() == 0:
-    header, none = (ctypes.c_uint32 * 2)(0x20080522, 0), (ctypes.c_uint32 * 6)()
-    assert ctypes.CDLL(None).capset(header, none) == 0
-os.umask(0o002)
-del sys.argv[0]
-try:
-    runpy.run_module(sys.argv[0][:-3].replace("/", "."), run_name="__main__")
-except SystemExit as end:
-    if end.code != 1:  # the data check doubts such made-up data
-        raise
-"""
-SMALL_FILE = "{in}/{system}.safetensors"
-FILES_OUT = [
-    *(f"{it}/tools/convert.py -i {SMALL_FILE} -o {{out}}/a.pt" for it in list(SETS)[:3]),
-    f"pi3/tools/convert.py -i {SMALL_FILE} -o {{out}}/a.safetensors",
-    "pi3/tools/convert.py -i {in}/run --lora_only -o {out}/a.safetensors",
-    "mvdiff/tools/convert.py -i {in}/pipeline -o {out}",
-    "lbm/tools/data.py check {data}/lbm/movi_f --data.frames 3 --out {out}/a.png",
-    *(f"{it}/tools/data.py check {{data}}/{SETS[it]} --out {{out}}/a.png" for it in list(SETS)[1:]),
-    *(f"synth/__main__.py {it} {{out}} --scenes 1" for it in SETS),
-    *(f"{each} val.objects=0" for each in OWN_RULE if " cache " in each),
-    f"moge/export.py --checkpoint {SMALL_FILE} --out {{out}}/a.onnx",
-]
-
-
-def write_protect(folder: Path) -> None:
-    for path in [folder, *folder.rglob("*")]:
-        path.chmod(0o555 if path.is_dir() else 0o444)
-
-
-@pytest.fixture(scope="module")
-def protected(home, tmp_path_factory) -> dict[str, Path]:
-    """Read-only copies of in/ and data/, with weights and a run."""
-    folder = tmp_path_factory.mktemp("protected")
-    paths = {name: shutil.copytree(home / name, folder / name) for name in ("in", "data")}
-    for system in SETS:
-        shutil.copy(ROOT / system / "small.safetensors", folder / f"in/{system}.safetensors")
-    shutil.unpack_archive(RELEASED / "5285555/pi3/stored.tar.xz", folder / "in", filter="data")
-    runs.script("mvdiff/tools/convert.py", "-i", "small", "-o", folder / "in/pipeline")
-    write_protect(folder)
-    return paths
-
-
-def assert_follows_umask(folder: Path) -> None:
-    paths = list(folder.rglob("*"))
-    modes = {it: it.stat().st_mode & 0o777 for it in paths}
-    assert paths and [it for it in paths if modes[it] != (0o775 if it.is_dir() else 0o664)] == []
-
-
-def slow_unless_weights(command: str):
-    is_quick = re.search(r"/convert\.py|--colmap|data\.py (convert|pack)", command)
-    if not is_quick:
-        return pytest.param(command, marks=pytest.mark.slow)
-    return pytest.param(command, marks=() if command.startswith("moge") else repetition)
-
-
-@pytest.mark.parametrize(
-    "command", [*map(slow_unless_weights, FOLDERS + SLOW_FOLDERS + FILES_OUT)], ids=label
-)
-def test_outputs_follow_the_umask_and_inputs_may_be_read_only(command, protected, tmp_path):
-    paths = protected | {"out": tmp_path / "out", "other": tmp_path / "other"}
-    words = command.format(system=command.partition("/")[0], **paths).split()
-    runs.run("-c", AS_USER, *words, XDG_CACHE_HOME=str(tmp_path / "cache"))
-    assert files_in(tmp_path / "out")
-    for folder in (tmp_path / "out", *tmp_path.glob("cache/vision_data/*")):
-        assert_follows_umask(folder)
-
-
-@pytest.mark.expensive
-@pytest.mark.parametrize(
-    "system", ["mvdiff", *(pytest.param(it, marks=pytest.mark.slow) for it in list(SETS)[:4])]
-)
-def test_a_run_follows_the_umask_and_resumes_from_read_only_inputs(system, protected, tmp_path):
-    stored = shutil.copytree(RELEASED / "5285555" / system, tmp_path / "home")
-    shutil.unpack_archive(stored / "stored.tar.xz", stored, filter="data")
-    shutil.copytree(ROOT / "mvdiff/tiny", stored / "tiny")
-    config = stored / "config.yaml"
-    config.write_text(config.read_text().replace("mvdiff/tiny", str(stored / "tiny")))
-    write_protect(stored)
-    command = (stored / "command.txt").read_text().replace("/first", "/run")
-    words = surface.filled(command, stored, protected["data"], tmp_path / "out/run")
-    for more in (["max_steps=1"], ["max_steps=2"], ["max_steps=1", "checkpoint=none"]):
-        runs.run("-c", AS_USER, *words, *more)
-    assert_follows_umask(tmp_path / "out")
-
-
-@pytest.mark.parametrize("name", ["model.safetensors", "model.pt", "checkpoint/latest.pt"])
-def test_weights_without_read_permission_are_not_called_damaged(name, tmp_path):
-    stereo_trees.put(tmp_path / name, b"weights")
-    (tmp_path / name).chmod(0)
-    words = "pi3/tools/convert.py", "-i", tmp_path / name, "-o", tmp_path / "a.safetensors"
-    (line,) = runs.run("-c", AS_USER, *words, code=2).splitlines()
-    assert "permission denied" in line.lower() and name in line and "damaged" not in line
-
-
-@pytest.mark.expensive
-def test_an_index_that_cannot_be_written_is_used_while_it_is_current(home, tmp_path):
-    root = shutil.copytree(home / "data/stereo/train", tmp_path / "set")
-    runs.script("stereo/tools/data.py", "index", root)
-    write_protect(root)
-
-    reader = "stereo/eval.py", "--checkpoint", "small", "--data", root, "--no_check"
-
-    def lists_again(cache: str, *words) -> bool:
-        runs.run("-c", AS_USER, *words, XDG_CACHE_HOME=str(tmp_path / cache))
-        return any(tmp_path.glob(f"{cache}/**/*.txt"))
-
-    assert not lists_again("current", *reader)
-    assert lists_again("asked", "stereo/tools/data.py", "index", root)
-    os.utime(root / "left/rgb", (1, 1))
-    assert lists_again("changed", *reader)
