@@ -289,7 +289,7 @@ def train_samples(system, root, monkeypatch):
 
 
 @repetition
-@table  # `make test` checks the labels of samples in test_training_invariants.py
+@table  # `make test` checks the labels of samples while the trainers run
 def test_samples_of_train_py(system, name, painted, monkeypatch):
     change = change_of(name)
     source, out = painted(system, change)

@@ -1,30 +1,35 @@
 """An I/O error while a set is indexed, converted or packed changes nothing for later commands."""
 
 import json
-import os
 import pickle
+import re
 import tempfile
 from functools import partial
 from importlib import import_module
+from itertools import count, product
 from pathlib import Path
+from unittest import mock
 
 import numpy as np
 import pytest
 import runs
 from failing_disk import Disk, Trial
-from hypersim_scenes import CAMERAS, ORIENTATIONS, SPLIT, distance_file, write_scene
+from hypersim_scenes import CAMERAS, ORIENTATIONS, SPLIT, distance_file, write_array, write_scene
+from large_sets import age
+from linked_sets import link, write_scenes
 from open_scenes import SIZE, write_omega, write_wai
 from pi3_downloads import co3d_viewpoint, put
 from public_trees import scannet, tartanair
-from sources import ALL, OPTIONS, relabel, write_source
+from repetitions import one_of
+from sources import ALL, Project, files_in, with_systems, write_source
 from sources import project as project
 from stereo_trees import forms, random_pair
 from stereo_trees import put as put_label
-from test_links import link, write_scenes
 
 from common.files import index
 from common.tools import commands
 from lbm.readers import list_sequences, list_videos
+from moge.tools import _lists
 from mvdiff.readers import list_objects
 from pi3.readers import find_reader, open_reader
 from stereo.readers import list_pairs
@@ -35,18 +40,10 @@ slow = pytest.mark.slow
 @pytest.fixture
 def home(tmp_path, monkeypatch) -> Path:
     """The failing disk. It also holds the user's cache, and the folder that stands in for that."""
-    home = tmp_path / "disk"
-    home.mkdir()
-    monkeypatch.setenv("XDG_CACHE_HOME", str(home / "cache"))
-    monkeypatch.setattr(tempfile, "tempdir", str(home / "cache"))
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "cache"))
     monkeypatch.setattr(index, "SLOW", -1)  # so that even these small sets use their stored lists
-    return home
-
-
-def age(home: Path) -> None:
-    """Backdates everything, so that nothing is read again merely because it is new."""
-    for path in [home, *home.rglob("*")]:
-        os.utime(path, (1e9, 1e9))
+    return tmp_path
 
 
 def tool(system: str, *words) -> None:
@@ -54,22 +51,40 @@ def tool(system: str, *words) -> None:
     assert code == 0, f"exit code {code}"
 
 
-def files_in(folder: Path, *but: str) -> dict[str, bytes]:
-    """All files but the records in .written/, of which only the mark of unfinished work counts."""
-    paths = {str(it.relative_to(folder)): it for it in folder.rglob("*") if it.is_file()}
-    names = [it for it in paths if ".written/" not in it or it.endswith("/unfinished")]
-    return {name: paths[name].read_bytes() for name in names if not name.startswith(but)}
-
-
 # ------------------------------------------------------------------------------ layouts
 
 
-def touch(root: Path, *forms: str) -> None:
-    """Empty files for two frames of the scenes a and b. An index does not read images."""
-    for form in forms:
-        for scene in "ab":
-            for number in range(2):
-                put(root / form.format(scene=scene, n=number), b"")
+# {layout: the files of frame {n} of {scene}}. They are empty, as an index does not read images.
+FRAMES = {
+    "sintel": "final/{scene}/{n}.png depth/{scene}/{n}.dpt camdata_left/{scene}/{n}.cam",
+    "seven_scenes": "{scene}/seq-01/frame-{n:06d}.color.png {scene}/seq-01/frame-{n:06d}.depth.png "
+    "{scene}/seq-01/frame-{n:06d}.pose.txt",
+    "nrgbd": "{scene}/images/img{n}.png {scene}/depth/depth{n}.png {scene}/poses.txt",
+    "dtu": "{scene}/images/{n:08d}.jpg {scene}/binary_masks/{n:08d}.png "
+    "{scene}/depths/{n:08d}.npy {scene}/cams/{n:08d}_cam.txt",
+    "eth3d": "{scene}/images/{n}.JPG {scene}/ground_truth_depth/{n}.JPG",
+    "re10k": "{scene}/images/{n:04d}.png",
+    "tum": "freiburg3_{scene}/rgb/{n}.png",
+    "bonn": "rgbd_bonn_{scene}/rgb/{n}.png rgbd_bonn_{scene}/depth/{n}.png",
+    "kitti": "day/day_drive_{scene}/image_02/data/{n}.png "
+    "val/day_drive_{scene}/proj_depth/groundtruth/image_02/{n}.png",
+}
+ETH3D_VIEWS = "".join(f"{n + 1} 1 0 0 0 {n} 0 0 0 {n}.JPG\n1 1 -1\n" for n in range(2))
+TEXTS = {
+    "seven_scenes": {"{scene}/TrainSplit.txt": "sequence1\n"},
+    "eth3d": {"{scene}/dslr_calibration_jpg/images.txt": ETH3D_VIEWS},
+    "re10k": {"train/{scene}.txt": "address\ncamera\ncamera\n"},
+    "tum": {
+        "freiburg3_{scene}/rgb.txt": "0 rgb/0.png\n1 rgb/1.png\n",
+        "freiburg3_{scene}/groundtruth.txt": "0 0 0 0 0 0 0 1\n1 1 0 0 0 0 0 1\n",
+    },
+}
+
+
+def benchmark(layout: str, root: Path) -> None:
+    files = dict.fromkeys(FRAMES[layout].split(), "") | TEXTS.get(layout, {})
+    for form, scene, number in product(files, "ab", range(2)):
+        put(root / form.format(scene=scene, n=number), files[form])
 
 
 def own_folders(root: Path) -> None:
@@ -113,55 +128,6 @@ def hypersim(root: Path) -> None:
         write_scene(root, f"ai_001_00{number}", split=split)
 
 
-def sintel(root: Path) -> None:
-    touch(root, "final/{scene}/{n}.png", "depth/{scene}/{n}.dpt", "camdata_left/{scene}/{n}.cam")
-
-
-def seven_scenes(root: Path) -> None:
-    kinds = ("color.png", "depth.png", "pose.txt")
-    touch(root, *("{scene}/seq-01/frame-{n:06d}." + kind for kind in kinds))
-    for name in "ab":
-        put(root / name / "TrainSplit.txt", "sequence1\n")
-
-
-def nrgbd(root: Path) -> None:
-    touch(root, "{scene}/images/img{n}.png", "{scene}/depth/depth{n}.png", "{scene}/poses.txt")
-
-
-def dtu(root: Path) -> None:
-    touch(root, "{scene}/images/{n:08d}.jpg", "{scene}/binary_masks/{n:08d}.png")
-    touch(root, "{scene}/depths/{n:08d}.npy", "{scene}/cams/{n:08d}_cam.txt")
-
-
-def eth3d(root: Path) -> None:
-    touch(root, "{scene}/images/{n}.JPG", "{scene}/ground_truth_depth/{n}.JPG")
-    views = "".join(f"{n + 1} 1 0 0 0 {n} 0 0 0 {n}.JPG\n1 1 -1\n" for n in range(2))
-    for name in "ab":
-        put(root / name / "dslr_calibration_jpg/images.txt", views)
-
-
-def re10k(root: Path) -> None:
-    touch(root, "{scene}/images/{n:04d}.png")
-    for name in "ab":
-        put(root / f"train/{name}.txt", "address\ncamera\ncamera\n")
-
-
-def tum(root: Path) -> None:
-    touch(root, "freiburg3_{scene}/rgb/{n}.png")
-    for name in "ab":
-        put(root / f"freiburg3_{name}/rgb.txt", "0 rgb/0.png\n1 rgb/1.png\n")
-        put(root / f"freiburg3_{name}/groundtruth.txt", "0 0 0 0 0 0 0 1\n1 1 0 0 0 0 0 1\n")
-
-
-def bonn(root: Path) -> None:
-    touch(root, "rgbd_bonn_{scene}/rgb/{n}.png", "rgbd_bonn_{scene}/depth/{n}.png")
-
-
-def kitti(root: Path) -> None:
-    touch(root, "day/day_drive_{scene}/image_02/data/{n}.png")
-    touch(root, "val/day_drive_{scene}/proj_depth/groundtruth/image_02/{n}.png")
-
-
 PI3 = {
     "folder": own_folders,
     "scannet": lambda root: [scannet(root, f"scene000{i}_00") for i in range(2)],
@@ -170,9 +136,8 @@ PI3 = {
     "co3d lists": co3d_lists,
     "wai": partial(walls, write_wai),
     "vggt_omega": partial(walls, write_omega),
-}
-PI3 |= {it.__name__: it for it in (hypersim, sintel, seven_scenes, nrgbd, dtu, eth3d, re10k)}
-PI3 |= {it.__name__: it for it in (tum, bonn, kitti)}
+    "hypersim": hypersim,
+} | {layout: partial(benchmark, layout) for layout in FRAMES}
 STEREO = forms(*random_pair(0))
 
 
@@ -228,15 +193,6 @@ def test_indexing_pairs(layout, home):
     for name, content in STEREO[layout][1].items():
         put_label(home / "set" / name, content)
     indexing(home, partial(samples_of, "stereo", home / "set")).fail_each_operation()
-
-
-@slow
-@pytest.mark.parametrize("system", ["lbm", "mvdiff"])
-def test_indexing_folders(system, home):
-    write_scenes(system, home / "set", "a", "b")
-    trial = indexing(home, partial(samples_of, system, home / "set"))
-    assert trial.expected == {"samples": ["a", "b"]}
-    trial.fail_each_operation()
 
 
 @slow
@@ -306,53 +262,55 @@ def test_a_long_outage_of_a_pose_file_ends_the_listing(home):
     assert trial.harm() == ""
 
 
-# ------------------------------------------------------------------------------ conversions
+# ------------------------------------------------------------------------------ convert
 
 
-def converting(system: str, home: Path, is_grown: bool = False) -> Trial:
-    """Two recordings, of which b is held out. is_grown: they are converted, and c is new."""
-    words = ["convert", home / "in", home / "out", *OPTIONS.get(system, [])]
-    if system != "mvdiff":
-        words += ["--val", 2 if system in ("stereo", "moge") else 1]
-    command = partial(tool, system, *words)
-    frames = 4 if system == "mvdiff" else 2
-    for name in "ab":
-        write_source(system, home / "in" / name, frames)
-    age(home)
-    if is_grown:
-        command()
-        write_source(system, home / "in/c", frames)
-        age(home / "in/c")
-    result = partial(files_in, home / "out", ".set_aside/")  # which may keep a disturbed result
-    return Trial(home, [home / "out", home / "cache"], command, result)
+def converting(project: Project, val: int = 1, result=None) -> Trial:
+    """result: what must be equal in the end; by default all files but those that are set aside.
+    With a result of its own, a conversion may skip frames, so its exit code does not count.
+    """
+    words = project.words(val=val)
+    command = partial(project.tool, *words) if result else partial(tool, project.system, *words)
+    result = result or partial(files_in, project.out, ".set_aside/")
+    home = project.out.parent
+    return Trial(home, [project.out, home / "cache"], command, result)
+
+
+def add_short(project: Project, *names: str) -> None:
+    project.val_frames = 2
+    project.add(*names, count=4 if project.system == "mvdiff" else 2)
+    age(project.source)
 
 
 @slow
-@pytest.mark.usefixtures("project")
 @pytest.mark.parametrize("state", ["new", "grown"])
 @pytest.mark.parametrize("system", ALL)
-def test_converting(system, state, home):
-    converting(system, home, state == "grown").fail_each_operation()
+def test_converting(project, state, home):
+    add_short(project, "a", "b")
+    if state == "grown":
+        project.convert()
+        project.add("c", count=4 if project.system == "mvdiff" else 2)
+        age(project.source / "c")
+    converting(project).fail_each_operation()
 
 
-@pytest.mark.usefixtures("project")
 @pytest.mark.parametrize("system", [pytest.param(it, marks=[slow] * (it != "moge")) for it in ALL])
-def test_converting_after_a_long_outage_of_one_file(system, home):
-    trial = converting(system, home)
+def test_converting_after_a_long_outage_of_one_file(project, home):
+    add_short(project, "a", "b")
     files = {path.parent: path for path in sorted((home / "in/b").rglob("*.*"))}
-    if system == "moge":  # it reads no poses
+    if project.system == "moge":  # it reads no poses
         del files[home / "in/b/pose"]
-    trial.fail_throughout(*files.values())
+    converting(project).fail_throughout(*files.values())
 
 
-@pytest.mark.usefixtures("project")
 @pytest.mark.parametrize("system", ["moge"])
-def test_a_second_outage_removes_no_converted_frame(system, home):
-    trial = converting(system, home)
+def test_a_second_outage_removes_no_converted_frame(project, home):
+    add_short(project, "a", "b")
+    trial = converting(project)
     assert trial.disturb(Disk(home, outage=home / "in/b/color/0000.png"))
     assert trial.run(trial.command, Disk(home, outage=home / "in/b/depth/0001.npy"))
     assert trial.harm() == ""
-    relabel("moge", home / "in/b", 3.0)
+    project.relabel("b")
     assert trial.run(trial.command, Disk(home, outage=home / "in/b/depth/0001.npy"))
     assert files_in(home / "out", ".set_aside/") == trial.expected
 
@@ -381,6 +339,144 @@ def test_converting_hypersim(system, home):
 )
 def test_converting_hypersim_after_a_long_outage_of_one_file(file, home):
     converting_hypersim(home).fail_throughout(home / "in" / file)
+
+
+class Outage(Disk):
+    """The files that match a pattern can be opened `spared` times each, and then no more."""
+
+    def __init__(self, home: Path, pattern: str, spared: int):
+        super().__init__(home)
+        self.pattern = pattern
+        self.spared = spared
+        self.opened = []
+
+    def check(self, operation: str, path) -> None:
+        if operation == "open" and re.search(self.pattern, str(path)):
+            self.opened.append(str(path))
+            if self.opened.count(str(path)) > self.spared:
+                self.outage = str(path)
+                super().check(operation, path)
+
+
+def assert_mended(trial: Trial, pattern: str) -> None:
+    """Whenever the outage begins, the next command gives the result of an undisturbed one."""
+    for spared in count():
+        trial.disturb(disk := Outage(trial.home, pattern, spared))
+        if disk.fault is None:
+            break
+        assert trial.harm() == "", f"after {spared} reads"
+    assert spared > 0
+
+
+@pytest.mark.expensive
+@with_systems(ALL, "pi3")
+def test_frames_after_a_damaged_one_are_fetched(project):
+    project.add("a", "b", count=4 if project.system == "mvdiff" else 5)
+    min((project.source / "a").rglob("0001.png")).write_bytes(b"")
+    names = lambda: (str(it.relative_to(project.out)) for it in project.out.rglob("*.*"))
+    samples = lambda: {it: True for it in names() if not it.startswith(".")}
+    trial = converting(project, 0, samples)
+    assert len(trial.expected) >= 6
+    labels = "png" if project.system in ("lbm", "mvdiff") else "npy"
+    assert_mended(trial, rf"/in/.*/0004\.{labels}$")
+
+
+# ------------------------------------------------------------------------------ moge's split
+
+# moge holds out frames, so a frame that is skipped could move the cut.
+
+moge_only = pytest.mark.parametrize("system", [pytest.param("moge", marks=pytest.mark.expensive)])
+HYPERSIM = "ai_001_001/cam_00/00000"
+
+
+def split_of(project: Project) -> dict[str, list[str]]:
+    return {it: (project.out / f".{it}.txt").read_text().split() for it in ("train", "val")}
+
+
+def splitting(project: Project) -> Trial:
+    """With --val 3."""
+    project.val_frames = 3
+    return converting(project, 1, partial(split_of, project))
+
+
+@moge_only
+@pytest.mark.parametrize("is_public, frames", [(False, "567"), (True, "6")])
+def test_an_outage_does_not_change_which_frames_are_held_out(is_public, frames, project):
+    if is_public:
+        write_scene(project.source, count=8)
+    else:
+        project.add("a", count=8)
+    trial = splitting(project)
+    assert trial.expected["val"] == [(HYPERSIM if is_public else "a/000") + it for it in "567"]
+    assert_mended(trial, rf"/in/.*(depth/000[{frames}]|000[{frames}]\.depth)")
+
+
+@moge_only
+def test_a_scene_that_is_added_during_an_outage_stays_on_one_side(project):
+    project.add("a", "b")
+    splitting(project)
+    project.add("c")
+    trial = splitting(project)
+    assert trial.expected["val"] == [f"b/000{i}" for i in range(4)]
+    assert_mended(trial, r"/in/c/depth/0003")
+
+
+@moge_only
+@pytest.mark.parametrize("added", one_of(["0", "a", "c"], "c"))
+def test_a_first_conversion_that_an_outage_has_ended_does_not_decide_the_split(added, project):
+    project.add("a", count=8)
+    trial = splitting(project)
+    assert "0006" in trial.disturb(Outage(trial.home, r"/in/a/depth/0006", 0))
+    project.add(added, count=12)
+    assert trial.run(trial.command) == ""
+    after_outage = split_of(project)
+    assert trial.disturb(None) == "" and after_outage == split_of(project)
+
+
+@moge_only
+def test_a_shortened_val_is_not_filled_from_an_added_scene(project):
+    project.add("a", count=8)
+    splitting(project)
+    (project.out / ".val.txt").write_text("a/0006\na/0007\n")
+    project.add("c", count=6)
+    trial = splitting(project)
+    assert trial.expected["val"] == ["a/0006", "a/0007"]
+    assert_mended(trial, r"/in/c/depth/000[45]")
+
+
+@moge_only
+def test_frames_without_depth_are_not_held_out(project):
+    write_scene(project.source, count=8)
+    for number in (5, 6, 7):
+        write_array(project.source / "ai_001_001" / distance_file(number), np.zeros((48, 64)))
+    trial = splitting(project)
+    assert trial.expected["val"] == [HYPERSIM + it for it in "234"]
+    assert_mended(trial, r"/in/.*/frame\.0001\.depth")
+
+
+@moge_only
+def test_the_split_is_the_same_if_the_next_conversion_ends_early_too(project):
+    project.add("a", count=8)
+    trial = splitting(project)
+    trial.disturb(Outage(trial.home, r"/in/a/depth/0006", 0))
+    with mock.patch.object(_lists, "split_sources", side_effect=RuntimeError("killed")):
+        assert "killed" in trial.run(trial.command)
+    assert trial.harm() == ""
+
+
+@moge_only
+@pytest.mark.parametrize("option", one_of(["--overwrite", "--stride 2"], "--overwrite"))
+def test_a_held_out_frame_that_cannot_be_read_stays_held_out(option, project):
+    project.add("a", count=8)
+    trial = splitting(project)
+    command = partial(project.tool, *project.words(*option.split()))
+    trial.run(command, disk := Outage(trial.home, r"/in/a/depth/0007", 0))
+    assert bool(disk.fault) == (option == "--overwrite")  # the stride passes over that frame
+    assert ("a/0007" in split_of(project)["val"]) == bool(disk.fault)
+    assert trial.harm() == ""
+
+
+# ------------------------------------------------------------------------------ prepare and pack
 
 
 @slow

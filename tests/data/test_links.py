@@ -1,119 +1,36 @@
 """train.py and the commands of tools/data.py follow symbolic links by one rule."""
 
 import json
-import os
+import re
 import shutil
-import zlib
-from pathlib import Path
 
-import numpy as np
 import pytest
 import runs
-from PIL import Image
+from large_sets import age
+from linked_sets import LISTING, check, link, pack_and_delete, packed, split_of, tool, trained
+from linked_sets import write_scenes, write_split
 from repetitions import LARGEST, all_but
-from sources import ALL, write_source
+from sources import ALL
 from sources import project as project
 from stereo_trees import put
 
-from common.files import storage
-from common.files.depth import write_depth
+from common.files import index, storage
 from common.files.disk import tell_once
-from common.images import write_image
 from common.tools import commands
-from lbm.readers import list_sequences
-from moge.readers import read_index
-from mvdiff.nets.camera import VIEWS
-from mvdiff.readers import list_objects
 from pi3.readers import depth_flags, find_reader
 from stereo.readers import list_pairs
 
-LISTING = ["lbm", "stereo", "pi3", "mvdiff"]  # moge reads the names from .index.txt
 pytestmark = pytest.mark.filterwarnings("ignore:skipping")
 
 
-def write_scenes(system: str, root: Path, *names: str) -> None:
-    """Writes scenes of one sample each, in the layout that both trainers read."""
-    for name in names:
-        folder = root / name
-        folder.mkdir(parents=True)
-        image = np.random.default_rng(zlib.crc32(name.encode())).integers(0, 256, (32, 32, 3), "u1")
-        label = np.full((32, 32), 2, np.float32)
-        if system == "pi3":
-            write_source(system, folder, 2)
-        elif system == "stereo":
-            write_image(folder / "left/rgb/0.png", image)
-            write_image(folder / "right/rgb/0.png", np.roll(image, -2, 1))
-            put(folder / "left/disparity/0.npy", label)
-        elif system == "lbm":
-            for frame in range(3):
-                write_image(folder / f"frames/{frame:03d}.png", image)
-            tracks = {"coords": np.full((2, 3, 2), 9.0), "visibility": np.zeros((2, 3), bool)}
-            put(folder / f"{folder.name}.npy", tracks)
-        elif system == "moge":
-            write_image(folder / "0/image.jpg", image)
-            write_depth(folder / "0/depth.png", label + np.arange(32) / 32)
-            camera = [[1, 0, 0.5], [0, 1, 0.5], [0, 0, 1]]
-            (folder / "0/meta.json").write_text(json.dumps({"intrinsics": camera}))
-        else:
-            alpha = np.pad(np.full((16, 16), 255, np.uint8), 8)
-            normals = Image.new("RGB", (32, 32), (128, 128, 255))
-            normals.putalpha(Image.fromarray(alpha))
-            for view in VIEWS:
-                Image.fromarray(np.dstack([image, alpha])).save(folder / f"rgb_000_{view}.png")
-                normals.save(folder / f"normals_000_{view}.png")
-
-
-def link(home: Path, links: dict[str, str]) -> None:
-    """links: {link: target}, both relative to `home`."""
-    for name, target in links.items():
-        (home / name).parent.mkdir(parents=True, exist_ok=True)
-        (home / name).symlink_to(home / target)
-
-
-def age(home: Path) -> None:
-    """Backdates all folders, so that no index is rebuilt merely because they are new."""
-    for folder, *_ in os.walk(home):
-        os.utime(folder, (1e9, 1e9))
-
-
-def tool(system: str, *words, code: int = 0) -> str:
-    tell_once.cache_clear()
-    return runs.script(f"{system}/tools/data.py", *words, code=code)
-
-
-def check(system: str, root: Path, code: int = 0) -> str:
-    options = {"lbm": ["--data.frames", 3], "mvdiff": ["--resolution", 32]}.get(system, [])
-    return tool(system, "check", root, "--out", root.with_name("check.png"), *options, code=code)
-
-
-def index_moge(system: str, root: Path) -> None:
-    if system == "moge" and not (root / "shards.json").exists():
-        print(tool(system, "index", root))
-
-
-def trained(system: str, root: Path) -> list[str]:
-    """The scenes that train.py reads."""
-    index_moge(system, root)
-    if system == "pi3":
-        return [folder.name for folder in find_reader(root).sequences]
-    if system == "stereo":
-        return [name.removesuffix("/0") for name in list_pairs(root, split="train").names()]
-    read = {"lbm": list_sequences, "moge": read_index, "mvdiff": list_objects}[system]
-    return [name.removesuffix("/0") for name in read(root)]
-
-
-def pack_and_delete(system: str, root: Path) -> Path:
-    index_moge(system, root)
-    tool(system, "pack", root, root.with_name("pack"))
-    shutil.rmtree(root)
-    return root.with_name("pack")
-
-
-def packed(system: str, root: Path) -> list[str]:
-    return trained(system, pack_and_delete(system, root))
+@pytest.fixture(autouse=True)
+def every_listing_is_slow(monkeypatch):
+    """So that it is stored, as that of a large set is."""
+    monkeypatch.setattr(index, "SLOW", 0)
 
 
 # ------------------------------------------------------------------------------ one rule
+
 
 # The links beside train/b, train/c, store/d, val/v and test/t, and the scenes to train on
 LAYOUTS = {
@@ -136,6 +53,56 @@ def test_the_trainer_and_the_pack_read_each_training_scene_once(system, layout, 
     assert found == {name: list(scenes) for name in found}
 
 
+SIDES = "left", "right"
+# {case: (system, scenes, {link: target}, the scenes that train/ gives)}
+SPECIAL = {
+    "lbm takes the link that is named like its tracks": (
+        "lbm",
+        "train/a store/walk",
+        {"train/latest": "store/walk", "train/walk": "store/walk"},
+        "a walk",
+    ),
+    "links repeat no object of a set in parts": (
+        "mvdiff",
+        "train/bb/bb1 store/cc/cc1",
+        {"train/aa": "train/bb", "train/cc": "store/cc", "train/dd/dd1": "train/bb/bb1"},
+        "bb1 cc1",
+    ),
+    "linked views add no pair": (
+        "stereo",
+        "train/b val/v",
+        {
+            f"train/a{it[-1]}/{view}": f"{it}/{view}"
+            for it in ("train/b", "val/v")
+            for view in SIDES
+        },
+        "b",
+    ),
+    "a deep scene keeps its real name": (
+        "stereo",
+        "train/may/day",
+        {"train/latest": "train/may/day"},
+        "may/day",
+    ),
+    "a held-out scene below a linked folder": (
+        "stereo",
+        "store/a store/b",
+        {"train/all": "store", "val/b": "store/b"},
+        "all/a",
+    ),
+}
+
+
+@pytest.mark.parametrize("case", SPECIAL)
+def test_links_in_the_layout_of_one_system(case, tmp_path):
+    system, scenes, links, expected = SPECIAL[case]
+    write_scenes(system, tmp_path, *scenes.split())
+    link(tmp_path, links)
+    assert [read(system, tmp_path / "train") for read in (trained, packed)] == [
+        expected.split()
+    ] * 2
+
+
 @pytest.mark.expensive
 @pytest.mark.parametrize("system", all_but(ALL, long=LARGEST))
 def test_index_and_check_count_as_without_links(system, tmp_path):
@@ -150,40 +117,19 @@ def test_index_and_check_count_as_without_links(system, tmp_path):
     assert last_lines() == before
 
 
-@pytest.mark.parametrize("read", [trained, packed])
-def test_of_two_links_lbm_takes_the_one_named_like_its_tracks(read, tmp_path):
-    write_scenes("lbm", tmp_path, "set/a", "store/walk")
-    link(tmp_path, {"set/latest": "store/walk", "set/walk": "store/walk"})
-    assert read("lbm", tmp_path / "set") == ["a", "walk"]
-
-
-@pytest.mark.parametrize("read", [trained, packed])
-def test_links_repeat_no_object_of_a_set_in_parts(read, tmp_path):
-    write_scenes("mvdiff", tmp_path, "set/bb/bb1", "store/cc/cc1")
-    link(tmp_path, {"set/aa": "set/bb", "set/cc": "store/cc", "set/dd/dd1": "set/bb/bb1"})
-    assert [Path(it).name for it in read("mvdiff", tmp_path / "set")] == ["bb1", "cc1"]
-
-
-@pytest.mark.parametrize("read", [trained, packed])
-@pytest.mark.parametrize("target", ["train/b", "val/v"])
-def test_a_stereo_scene_of_linked_views_adds_no_pair(target, read, tmp_path):
-    write_scenes("stereo", tmp_path, "train/b", "val/v")
-    link(tmp_path, {f"train/a/{view}": f"{target}/{view}" for view in ("left", "right")})
-    assert read("stereo", tmp_path / "train") == ["b"]
-
-
-@pytest.mark.parametrize("read", [trained, packed])
-def test_a_deep_stereo_scene_keeps_its_real_name(read, tmp_path):
-    write_scenes("stereo", tmp_path, "set/may/day")
-    link(tmp_path, {"set/latest": "set/may/day"})
-    assert read("stereo", tmp_path / "set") == ["may/day"]
+@pytest.mark.parametrize("real", [[], ["hard/c"]])
+def test_pairs_are_selected_by_the_name_of_a_link(real, tmp_path):
+    write_scenes("stereo", tmp_path, "raw/a", "raw/b", *real)
+    link(tmp_path, {"hard/b": "raw/b"})
+    names = lambda **options: list(list_pairs(tmp_path, **options).names())
+    assert names(exclude=["hard"]) == ["raw/a/0"]
+    assert names(index=["hard"]) == [f"{it}/0" for it in [*real, "raw/b"]]
 
 
 # ------------------------------------------------------------------------------ shared folders
 
 
-@pytest.mark.parametrize("read", [trained, packed])
-def test_stereo_reads_linked_views_and_shared_disparities(read, tmp_path):
+def test_stereo_reads_linked_views_and_shared_disparities(tmp_path):
     root = tmp_path / "set"
     write_scenes("stereo", root, "day", "night")
     shutil.rmtree(root / "night/left/disparity")
@@ -191,16 +137,16 @@ def test_stereo_reads_linked_views_and_shared_disparities(read, tmp_path):
         (root / scene / "left").rename(root / scene / "cam0")
         link(root / scene, {"left": "cam0"})
     link(root, {"night/left/disparity": "day/left/disparity"})
-    assert read("stereo", root) == ["day", "night"]
+    assert trained("stereo", root) == packed("stereo", root) == ["day", "night"]
 
 
-def test_a_pack_has_shared_depth_and_reports_no_change(tmp_path, capsys):
+def test_a_pack_has_shared_depth_and_reports_no_change(tmp_path):
     write_scenes("pi3", tmp_path / "set", "day", "night")
     shutil.rmtree(tmp_path / "set/night/depth")
     link(tmp_path, {"set/night/depth": "set/day/depth"})
-    runs.script(runs.ROOT / "pi3/tools/data.py", "pack", "set", "pack", cwd=tmp_path)
+    output = runs.script(runs.ROOT / "pi3/tools/data.py", "pack", "set", "pack", cwd=tmp_path)
     assert list(depth_flags(find_reader(tmp_path / "pack"))) == [True, True]
-    assert "removed" not in capsys.readouterr().out
+    assert "removed" not in output
 
 
 def test_every_path_can_be_read_from_a_pack_and_from_a_pack_of_that(tmp_path):
@@ -252,13 +198,11 @@ def test_a_pack_of_both_splits_keeps_them_apart(system, tmp_path):
     assert (trained(system, root / "train"), trained(system, root / "val")) == (["a"], ["v"])
 
 
-def write_split(root: Path, train: list[str], val: list[str]) -> None:
-    for file, scenes in {".index.txt": train + val, ".train.txt": train, ".val.txt": val}.items():
-        (root / file).write_text("".join(f"{scene}/0\n" for scene in sorted(scenes)))
-
-
-def split_of(root: Path) -> list[list[str]]:
-    return [read_index(root, file) for file in (".train.txt", ".val.txt")]
+def test_a_pack_keeps_a_scene_that_two_held_out_splits_link_to(tmp_path):
+    write_scenes("stereo", tmp_path, "set/train/a", "store/b")
+    link(tmp_path, {"set/val/b": "store/b", "set/test/b": "store/b"})
+    pack = pack_and_delete("stereo", tmp_path / "set")
+    assert trained("stereo", pack / "val") == trained("stereo", pack / "test") == ["b"]
 
 
 @pytest.mark.parametrize("listed", ["a", "v"])
@@ -270,6 +214,108 @@ def test_moge_holds_out_a_scene_under_all_its_names(listed, tmp_path):
     assert split_of(tmp_path) == [["b/0"], [f"{listed}/0"]]
 
 
+@pytest.mark.parametrize("system", ALL)
+def test_a_real_scene_that_val_links_to_lets_no_test_scene_in(system, tmp_path):
+    write_scenes(system, tmp_path, "train/a", "test/t")
+    link(tmp_path, {"val/a": "train/a", "train/t": "test/t"})
+    assert [read(system, tmp_path / "train") for read in (trained, packed)] == [["a"]] * 2
+
+
+def test_a_held_out_scene_with_linked_images_stays_out(tmp_path):
+    write_scenes("stereo", tmp_path, "train/a", "val/v")
+    (tmp_path / "val/v/left/rgb").rename(tmp_path / "images")
+    link(tmp_path, {"val/v/left/rgb": "images", "train/v": "val/v"})
+    assert trained("stereo", tmp_path / "train") == packed("stereo", tmp_path / "train") == ["a"]
+
+
+BOTH = {"train/a": "pool/a", "train/b": "pool/b"}
+# The links beside pool/a and pool/b, and the scenes to train on
+SHARED = {
+    "overfitting": ({"train/a": "pool/a", "val/a": "pool/a"}, ["a"]),
+    "val is train": (BOTH | {"val": "train"}, ["a", "b"]),
+    "test is the pool": (BOTH | {"test": "pool"}, ["a", "b"]),
+}
+
+
+@pytest.mark.parametrize("layout", SHARED)
+@pytest.mark.parametrize("system", ALL)
+def test_held_out_links_are_kept_if_nothing_else_is_left(system, layout, tmp_path, capsys):
+    links, scenes = SHARED[layout]
+    root = tmp_path / "train"
+    write_scenes(system, tmp_path, "pool/a", "pool/b")
+    link(tmp_path, links)
+    age(tmp_path)
+    assert trained(system, root) == scenes
+    assert "using them anyway" in capsys.readouterr().out
+    assert packed(system, root) == scenes
+
+
+@pytest.mark.parametrize("pool", ["pool", "set/pool"])
+@pytest.mark.parametrize("layout", SHARED)
+@pytest.mark.parametrize("system", LISTING)
+def test_a_pack_of_shared_splits_has_the_scenes_of_its_source(system, layout, pool, tmp_path):
+    links, scenes = SHARED[layout]
+    write_scenes(system, tmp_path / pool, "a", "b")
+    link(tmp_path / "set", {name: it.replace("pool", f"../{pool}") for name, it in links.items()})
+    assert trained(system, pack_and_delete(system, tmp_path / "set") / "train") == scenes
+
+
+@pytest.mark.parametrize("held_out, kept", [("a", ["b1"]), ("ab", ["a1", "b1"])])
+def test_the_parts_of_a_set_are_judged_together(held_out, kept, tmp_path):
+    write_scenes("mvdiff", tmp_path, "pool/a1", "pool/b1")
+    link(tmp_path, {f"train/{it}1/{it}1": f"pool/{it}1" for it in "ab"})
+    link(tmp_path, {f"val/{it}1": f"pool/{it}1" for it in held_out})
+    assert trained("mvdiff", tmp_path / "train") == packed("mvdiff", tmp_path / "train") == kept
+
+
+@pytest.mark.parametrize("part", ["", "train", "."], ids=["folder", "packed", "both packed"])
+def test_stereo_splits_with_their_own_labels_share_images(part, tmp_path):
+    write_scenes("stereo", tmp_path, "pool")
+    for view in ("left", "right"):
+        shutil.copy(tmp_path / f"pool/{view}/rgb/0.png", tmp_path / f"pool/{view}/rgb/1.png")
+    for number, split in enumerate(["train", "val"]):
+        link(tmp_path, {f"set/{split}/{it}/rgb": f"pool/{it}/rgb" for it in ("left", "right")})
+        labels = tmp_path / f"set/{split}/left/disparity"
+        labels.mkdir()
+        shutil.copy(tmp_path / "pool/left/disparity/0.npy", labels / f"{number}.npy")
+    root = tmp_path / "set/train"
+    if part:
+        root = pack_and_delete("stereo", tmp_path / "set" / part) / ("train" if part == "." else "")
+    assert list(list_pairs(root, split="train").names()) == ["0"]
+
+
+def write_folds(system, home):
+    write_scenes(system, home, "fold_a/a", "fold_b/b")
+    link(home, {"train/a": "fold_a/a", "train/b": "fold_b/b"})
+    age(home)
+    return home / "train"
+
+
+@pytest.mark.parametrize("system", ALL)
+def test_a_change_of_fold_changes_the_training_scenes(system, tmp_path):
+    root = write_folds(system, tmp_path)
+    for held_out, scenes in (("a", ["b"]), ("b", ["a"])):
+        link(tmp_path, {"val": f"fold_{held_out}"})
+        assert trained(system, root) == scenes
+        (tmp_path / "val").unlink()
+    assert trained(system, root) == ["a", "b"]
+
+
+@pytest.mark.parametrize("system", LISTING)
+def test_an_index_is_rebuilt_once_if_it_does_not_name_the_held_out_folders(system, tmp_path):
+    root = write_folds(system, tmp_path)
+    link(tmp_path, {"test": "fold_b"})
+    assert trained(system, root) == ["a"]
+    (file,) = index.place_of(root)[0].glob("*.txt")
+    header, lines = file.read_text().split("\n", 1)
+    earlier = {key: it for key, it in json.loads(header).items() if key != "held_out"}  # of 0.17
+    file.write_text(f"{json.dumps(earlier)}\n{lines}")
+    (tmp_path / "test").unlink()
+    assert trained(system, root) == ["a", "b"]
+    written = file.stat().st_mtime_ns
+    assert trained(system, root) == ["a", "b"] and file.stat().st_mtime_ns == written
+
+
 # ------------------------------------------------------------------------------ broken links
 
 
@@ -279,24 +325,33 @@ def test_a_broken_link_is_named_and_found_again(system, tmp_path, capsys):
     write_scenes(system, tmp_path, "set/b", "away/a")
     link(tmp_path, {"set/a": "store/a"})
     age(tmp_path)
-    for _ in range(2):  # the second start reads the index
+
+    def assert_named_and_skipped():
         tell_once.cache_clear()
         assert trained(system, root) == ["b"]
         assert str(root / "a") in capsys.readouterr().out
+
+    for _ in range(2):  # the second start reads the index
+        assert_named_and_skipped()
     (tmp_path / "away").rename(tmp_path / "store")
     assert trained(system, root) == ["a", "b"]
+    if system in LISTING:
+        capsys.readouterr()
+        (tmp_path / "store").rename(tmp_path / "away")
+        assert_named_and_skipped()
 
 
-@pytest.mark.parametrize("system", LISTING)
-def test_a_link_that_breaks_after_the_first_start_is_named(system, tmp_path, capsys):
-    root = tmp_path / "set"
-    write_scenes(system, tmp_path, "set/b", "store/a")
-    link(tmp_path, {"set/a": "store/a"})
-    age(tmp_path)
-    assert trained(system, root) == ["a", "b"]
-    (tmp_path / "store").rename(tmp_path / "away")
-    assert trained(system, root) == ["b"]
-    assert str(root / "a") in capsys.readouterr().out
+@pytest.mark.parametrize("system", ALL)
+@pytest.mark.parametrize("form", ["set/gone_{}", "set/{}/raw"])
+def test_many_broken_links_get_one_warning_with_a_count(form, system, tmp_path, capsys):
+    write_scenes(system, tmp_path, "set/a", "set/b", "set/c")
+    link(tmp_path, {form.format(it): "away" for it in "abc"})
+    tell_once.cache_clear()
+    assert trained(system, tmp_path / "set") == ["a", "b", "c"]
+    output = capsys.readouterr().out
+    assert len(re.findall("is broken|broken link", output)) <= 1
+    if "gone" in form or system == "stereo":  # not all readers look into each scene
+        assert "2 more" in output
 
 
 @pytest.mark.parametrize("part", ["color", "depth", "pose"])
@@ -319,6 +374,15 @@ def test_pack_refuses_a_broken_link_by_name(tmp_path):
     assert not (tmp_path / "pack/shards.json").exists()
 
 
+@pytest.mark.parametrize("links", [{}, {"set/a/photos": "."}])
+def test_pack_ends_with_the_links_that_it_left_out(links, tmp_path):
+    write_scenes("stereo", tmp_path, "set/a")
+    link(tmp_path, links)
+    last = tool("stereo", "pack", tmp_path / "set", tmp_path / "pack").splitlines()[-1]
+    assert ("a/photos" in last) == bool(links)
+    assert json.loads((tmp_path / "pack/shards.json").read_text())["files"] == 3
+
+
 def test_moge_keeps_the_split_of_absent_scenes(tmp_path):
     root = tmp_path / "set"
     write_scenes("moge", tmp_path, "set/b", "away/a", "away/v")
@@ -327,6 +391,9 @@ def test_moge_keeps_the_split_of_absent_scenes(tmp_path):
     tool("moge", "index", root)
     (tmp_path / "away").rename(tmp_path / "store")
     assert split_of(root) == [["a/0", "b/0"], ["v/0"]]
+
+
+# ------------------------------------------------------------------------------ convert and prepare
 
 
 @pytest.mark.parametrize("system", ALL)
@@ -348,6 +415,18 @@ def test_convert_neither_repeats_nor_loses_linked_sources(project, tmp_path):
     assert project.contents() == before
 
 
+@pytest.mark.parametrize("system", ["stereo", "pi3"])
+def test_a_removed_link_is_a_missing_source(project):
+    project.add("a", "b", "c")
+    raw = project.source.rename(project.source.with_name("raw"))
+    project.source.mkdir()
+    for name in "abc":
+        (project.source / name).symlink_to(raw / name)
+    project.convert()
+    (project.source / "a").unlink()
+    assert "source missing for a" in project.convert()
+
+
 @pytest.mark.parametrize("system", ["lbm", "mvdiff"])
 def test_prepare_neither_repeats_nor_loses_linked_scenes(system, tmp_path):
     write_scenes(system, tmp_path, "set/b", "store/c")
@@ -359,31 +438,3 @@ def test_prepare_neither_repeats_nor_loses_linked_scenes(system, tmp_path):
     assert "set/c" in tool(system, *words)
     assert trained(system, tmp_path / "out") == (["b", "c"] if system == "lbm" else ["b"])
     assert system == "lbm" or (tmp_path / "out/.set_aside/1/c.npy").is_file()
-
-
-def test_a_pack_keeps_a_scene_that_two_held_out_splits_link_to(tmp_path):
-    write_scenes("stereo", tmp_path, "set/train/a", "store/b")
-    link(tmp_path, {"set/val/b": "store/b", "set/test/b": "store/b"})
-    pack = pack_and_delete("stereo", tmp_path / "set")
-    assert trained("stereo", pack / "val") == trained("stereo", pack / "test") == ["b"]
-
-
-def test_a_held_out_scene_below_a_linked_folder_is_not_trained_on(tmp_path):
-    write_scenes("stereo", tmp_path, "store/a", "store/b")
-    link(tmp_path, {"set/train/all": "store", "set/val/b": "store/b"})
-    assert trained("stereo", tmp_path / "set/train") == ["all/a"]
-    assert packed("stereo", tmp_path / "set/train") == ["all/a"]
-
-
-def test_pairs_are_selected_by_the_name_of_a_link(tmp_path):
-    write_scenes("stereo", tmp_path, "raw/a", "raw/b")
-    link(tmp_path, {"hard/b": "raw/b"})
-    assert list(list_pairs(tmp_path, exclude=["hard"]).names()) == ["raw/a/0"]
-    assert list(list_pairs(tmp_path, index=["hard"]).names()) == ["raw/b/0"]
-
-
-def test_a_folder_of_real_and_linked_scenes_selects_both(tmp_path):
-    write_scenes("stereo", tmp_path, "raw/a", "raw/b", "hard/c")
-    link(tmp_path, {"hard/b": "raw/b"})
-    assert list(list_pairs(tmp_path, exclude=["hard"]).names()) == ["raw/a/0"]
-    assert list(list_pairs(tmp_path, index=["hard"]).names()) == ["hard/c/0", "raw/b/0"]

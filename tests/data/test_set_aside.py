@@ -1,74 +1,27 @@
 """`convert` loses no sample: what a source no longer has is set aside."""
 
 import errno
-import json
 import os
 import re
 import shutil
-from collections import defaultdict
 from contextlib import contextmanager, suppress
-from importlib import import_module
 from itertools import count, product
 from pathlib import Path
 from unittest import mock
 
 import pytest
 import runs
-import test_changing_data
+from changing_sources import start_training
+from linked_sets import tool
 from pi3_walks import walk, write_colmap
-from repetitions import long_only
-from sources import ALL, OPTIONS, Project, relabel
+from repetitions import long_only, one_of
+from sources import ALL, samples_in, with_systems
 from sources import project as project
-from test_changing_data import RELEASED, find_archive
-from test_convert_keeps_data import with_systems
 
 from common.files import storage
-from common.files.outputs import InTheWay, Stage
-from lbm.readers import load_pickle
+from common.files.outputs import Stage
 
 ASIDE = ".set_aside"
-
-
-def cut(project: Project, name: str, frames: range) -> None:
-    """Leave only these frames in a source. A turntable has two photographs for each."""
-    folder = project.source / name
-    for path in folder.rglob(4 * "[0-9]" + ".*"):
-        if int(path.stem) // (2 if project.system == "mvdiff" else 1) not in frames:
-            path.unlink()
-    if project.system == "lbm":
-        relabel("lbm", folder, 2.0)
-
-
-def samples_in(folder: Path) -> list[dict[str, bytes]]:
-    """The files of each frame, pair, clip or object; and lbm's whole videos."""
-    samples = defaultdict(dict)
-    for path in sorted(folder.glob("[!.]*/**/*.*")):
-        name = path.relative_to(folder).as_posix()
-        if found := re.fullmatch(r"(.*?)(?:color|depth|pose|(?:left|right)/\w+)/(\d+)\..*", name):
-            samples[found.groups()][name] = path.read_bytes()
-        elif path.suffix != ".txt" and path.name != "scene.json" and "/." not in name:
-            samples[str(path.parent).removesuffix("/frames")][name] = path.read_bytes()
-    for path in folder.glob("tapvid_*.pkl"):
-        for name, video in load_pickle(path).items():
-            parts = ("video", "points", "occluded")
-            samples[path, name] = {f"{name}:{part}": video[part].tobytes() for part in parts}
-    return list(samples.values())
-
-
-def set_aside(project: Project) -> list[dict[str, bytes]]:
-    return [it for folder in project.out.glob(f"{ASIDE}/*") for it in samples_in(folder)]
-
-
-def lost(project: Project, before: list[dict[str, bytes]]) -> list[str]:
-    """The files of these samples that are neither in the set nor in a folder beside it."""
-    now = {file for it in samples_in(project.out) + set_aside(project) for file in it.items()}
-    return [
-        name for sample in before for name, content in sample.items() if (name, content) not in now
-    ]
-
-
-def with_options(project: Project, *words):
-    return mock.patch.dict(OPTIONS, {project.system: [*OPTIONS.get(project.system, []), *words]})
 
 
 @pytest.fixture
@@ -79,32 +32,21 @@ def stored(project) -> list[dict[str, bytes]]:
     return samples_in(project.out)
 
 
-# ------------------------------------------------------------------------------ excerpts
-
-
-@with_systems(ALL, "lbm", "pi3")
-def test_an_excerpt_of_a_missing_source_is_refused(project, stored):
-    """It would be trained on while the same images are held out."""
-    cut(project, "b", range(2, 6))
-    (project.source / "b").rename(project.source / "b_part")
-    with pytest.raises(InTheWay, match="b_part"):
-        project.convert()
-    assert samples_in(project.out) == stored
-
-
-@with_systems(ALL, *ALL)
-@pytest.mark.parametrize("name", ["a", "b"], ids=["trained on", "held out"])
-def test_what_a_shrunken_source_lacks_is_set_aside(project, stored, name):
-    cut(project, name, range(2, 6))
-    output = project.convert()
-    now, aside = samples_in(project.out), set_aside(project)
-    assert aside and not lost(project, stored)
+@with_systems(ALL)
+@pytest.mark.parametrize(
+    "names, options", one_of([("a", ""), ("b", ""), ("ab", "--overwrite")], ("a", ""), ("b", ""))
+)
+def test_what_a_shrunken_source_lacks_is_set_aside(project, stored, names, options):
+    project.cut(range(2, 6), *names)
+    output = project.convert(*options.split())
+    now, aside = samples_in(project.out), project.set_aside()
+    assert aside and not project.lost(stored)
     assert all(any(part.items() <= it.items() and it not in now for it in stored) for part in aside)
     assert project.system == "mvdiff" or project.held_out() == ["b"]
 
     (folder,) = (project.out / ASIDE).iterdir()
     assert str(folder) in output
-    assert ASIDE not in project.convert() and set_aside(project) == aside
+    assert ASIDE not in project.convert() and project.set_aside() == aside
 
 
 @with_systems(ALL, "lbm", "stereo")
@@ -113,23 +55,10 @@ def test_each_command_sets_aside_into_a_folder_of_its_own(project):
     project.convert()
     before = samples_in(project.out)
     for number, frames in enumerate([range(2, 10), range(4, 8)], 1):
-        for name in "ab":
-            cut(project, name, frames)
+        project.cut(frames, "a", "b")
         assert set(re.findall(rf"{ASIDE}/(\d+)", project.convert())) == {str(number)}
-        assert not lost(project, before)
+        assert not project.lost(before)
         before += samples_in(project.out)
-
-
-@with_systems(ALL, "moge")
-def test_a_renamed_source_with_most_of_its_images_is_refused(project):
-    project.add("a", "b", count=12)
-    project.convert()
-    before = samples_in(project.out)
-    cut(project, "a", range(4, 12))
-    (project.source / "a").rename(project.source / "z")
-    with pytest.raises(InTheWay, match=r"in.z\b"):
-        project.convert()
-    assert samples_in(project.out) == before
 
 
 @with_systems(ALL, "pi3", "stereo")
@@ -140,30 +69,112 @@ def test_a_replaced_image_is_set_aside(project, stored):
     image = sorted(other.rglob("0000.png"))[-1].relative_to(other)
     shutil.copy(other / image, project.source / "a" / image)
     project.convert()
-    assert len(set_aside(project)) == 1 and not lost(project, stored)
+    assert len(project.set_aside()) == 1 and not project.lost(stored)
 
 
-@pytest.mark.expensive
-@with_systems(["stereo"], "stereo")
-def test_the_pairs_of_a_removed_scene_are_set_aside(project, stored):
-    project.add("c", "d")
+@with_systems(["stereo"])
+@pytest.mark.parametrize("folder", one_of(["in", "second"], "second"))
+def test_the_pairs_of_a_removed_scene_are_set_aside(project, folder):
+    project.add("a", "b")
     project.convert()
     before = samples_in(project.out)
-    shutil.rmtree(project.source / "c")
-    assert ASIDE in project.convert()
-    assert len(set_aside(project)) == 4 and not lost(project, before)
+    shutil.rmtree(project.source / "a")
+    project.source = project.source.rename(project.source.with_name(folder))
+    project.add("c")
+    output = project.convert()
+    assert "source missing for a" in output and str(project.out / ASIDE / "1") in output
+    assert len(project.set_aside()) == 4 and not project.lost(before)
+    assert project.held_out() == ["b"]
 
 
-@with_systems(["lbm"], "lbm")
+@with_systems(["lbm"])
 def test_a_clip_that_exists_only_as_a_prepared_copy_is_set_aside(project, stored):
     clip = project.out / "kubric/a_0006"
     runs.script("lbm/tools/data.py", "prepare", clip.parent)
     shutil.rmtree(clip / "frames")
     before = {path.name: path.read_bytes() for path in clip.iterdir()}
-    cut(project, "a", range(4))
+    project.cut(range(4), "a")
     project.convert()
     aside = project.out.glob(f"**/{ASIDE}/1/**/a_0006/*")
     assert {path.name: path.read_bytes() for path in aside} == before and not clip.exists()
+
+
+@pytest.mark.expensive
+@with_systems(ALL, "lbm", "pi3")
+def test_a_set_without_a_record_of_sources_loses_nothing(project, stored):
+    project.forget_sources()
+    project.cut(range(4), "a", "b")
+    project.convert()
+    assert project.set_aside() and not project.lost(stored)
+
+
+@with_systems(["moge", "pi3"])
+def test_a_recording_without_its_first_frame_is_the_same_with_a_stride(project):
+    """None of the frames that are converted now were converted before."""
+    project.add("a", "b", count=8)
+    project.convert("--stride", 2)
+    before = samples_in(project.out)
+    project.cut(range(1, 8), "b")
+    assert "WARNING" not in project.convert("--stride", 2)
+    assert project.held_out() == ["b"] and len(samples_in(project.out)) == len(before)
+    assert not project.lost(before)
+
+
+@pytest.mark.expensive
+@with_systems(["pi3"])
+def test_a_colmap_project_may_get_its_dense_maps_later(project):
+    write_colmap(project.source / "a", walk(3), "txt")
+    project.convert(val=0)
+    sparse = project.contents()
+    undistorted = [(255 - image, depth, pose) for image, depth, pose in walk(3)]
+    write_colmap(project.source / "a", undistorted, "dense", "dense")
+    project.convert(val=0)
+    dense = project.contents()
+    assert dense.keys() == sparse.keys() and all(dense[name] != sparse[name] for name in dense)
+
+
+@pytest.mark.expensive
+@with_systems(ALL, "lbm", "moge")
+def test_nothing_is_set_aside_while_all_samples_are_written_again(project):
+    def convert(*words):
+        assert ASIDE not in project.convert(*words) and not list(project.out.rglob(ASIDE))
+
+    project.add("a", "b", "c")
+    convert()
+    convert("--overwrite")
+    for file in project.source.rglob("*.*"):  # as after cp -r
+        os.utime(file, (1e9, 1e9))
+    convert()
+    if project.system == "mvdiff":  # its labels are images
+        convert("--resolution", 12)
+    else:
+        project.relabel("a", "c")
+        convert()
+
+
+@pytest.mark.expensive
+@with_systems(ALL, "lbm")
+def test_no_reader_index_or_pack_sees_what_is_set_aside(system, project, stored, tmp_path):
+    """They find the same with it, and once it is deleted."""
+    root = project.out / "kubric" if system == "lbm" else project.out
+    options = ["--out", tmp_path / "check.png", *["--resolution", 8] * (system == "mvdiff")]
+
+    def seen(pack: Path) -> list:
+        if system != "stereo":  # which has none
+            tool(system, "index", root, *["--overwrite"] * (system == "moge"))
+        lists = [path.read_bytes() for path in sorted(root.glob(".*.txt"))]
+        trained, held_out, _ = start_training(system, project.out)
+        project.capsys.readouterr()
+        project.tool("check", root, *options)
+        checked = project.capsys.readouterr().out
+        tool(system, "pack", project.out, pack)
+        return [lists, trained, held_out, checked, storage.walk(storage.open_root(pack))[0]]
+
+    project.cut(range(2, 6), "a")
+    project.convert()
+    with_folder = seen(tmp_path / "pack1")
+    shutil.rmtree(project.out / ASIDE)
+    assert with_folder == seen(tmp_path / "pack2")
 
 
 # ------------------------------------------------------------------------------ interruptions
@@ -202,8 +213,7 @@ STOPS += long_only(*product(ALL, ERRORS, [12]))
 @pytest.mark.parametrize("system, error, places", STOPS)
 def test_a_command_that_is_stopped_and_repeated_loses_nothing(project, stored, error, places):
     first = shutil.copytree(project.out, project.out.with_name("first"))
-    for name in "ab":
-        cut(project, name, range(2, 6))
+    project.cut(range(2, 6), "a", "b")
     with failing_at(-1, ERRORS[error]()) as changes:
         project.convert()
     total, expected = next(changes), samples_in(project.out)
@@ -213,195 +223,29 @@ def test_a_command_that_is_stopped_and_repeated_loses_nothing(project, stored, e
         shutil.copytree(first, project.out)
         with failing_at(number, ERRORS[error]()):
             project.convert()
-        assert not lost(project, stored), number
+        assert not project.lost(stored), number
         project.convert()
-        assert not lost(project, stored) and samples_in(project.out) == expected, number
+        assert not project.lost(stored) and samples_in(project.out) == expected, number
 
 
 @pytest.mark.expensive
 @with_systems(["moge", "pi3"], "pi3")
 def test_a_stopped_command_with_a_larger_stride_hides_no_loss(project, stored):
     """It records only every second image, while the set still has all."""
-    real = Stage.add
-
-    def add(stage, *arguments):
-        real(stage, *arguments)
-        raise KeyboardInterrupt
-
-    with with_options(project, "--stride", 2), mock.patch.object(Stage, "add", add):
-        with pytest.raises(KeyboardInterrupt):
-            project.convert()
-    cut(project, "a", range(7))
+    project.interrupt_after(Stage, "add", "--stride", 2)
+    project.cut(range(7), "a")
     project.convert()
-    assert set_aside(project) and not lost(project, stored)
+    assert project.set_aside() and not project.lost(stored)
 
 
 @with_systems(["lbm", "pi3", "mvdiff"], "lbm")
 def test_a_source_that_is_too_short_to_convert_leaves_its_samples(project, stored):
     whole = shutil.copytree(project.source / "a", project.source.with_name("whole"))
-    cut(project, "a", range(1))
+    project.cut(range(1), "a")
     with pytest.raises((ValueError, AssertionError)):  # the second for exit code 1
         project.convert()
     assert samples_in(project.out) == stored
     shutil.copytree(whole, project.source / "a", dirs_exist_ok=True)
-    cut(project, "a", range(4))
+    project.cut(range(4), "a")
     project.convert()
-    assert set_aside(project) and not lost(project, stored)
-
-
-# ------------------------------------------------------------------------------ older sets
-
-
-@pytest.mark.expensive
-@with_systems(ALL, "lbm", "pi3")
-def test_a_set_without_a_record_of_sources_loses_nothing(project, stored):
-    (project.out / ".written/sources.jsonl").unlink()
-    for name in "ab":
-        cut(project, name, range(4))
-    project.convert()
-    assert set_aside(project) and not lost(project, stored)
-
-
-@pytest.mark.expensive
-@pytest.mark.parametrize("system, version", RELEASED)
-def test_a_set_of_a_released_version_loses_nothing(project, version, tmp_path):
-    """Its recordings have two frames each. The last one is replaced."""
-    archive = find_archive(version, project.system, "converted")
-    shutil.unpack_archive(archive, tmp_path, filter="data")
-    released = test_changing_data.Project(project.system, tmp_path, 0, sources=0)
-    project.out = tmp_path / "set"
-    before = samples_in(project.out)
-    if (project.system, version) == ("lbm", "6f70d6e"):  # nothing records its TAP-Vid file
-        with pytest.raises(InTheWay, match=r"tapvid_davis\.pkl.*--overwrite"):
-            released.convert_once(None)
-        released.convert_options += " --overwrite"
-    released.convert_once(None)
-    aside = [path.name for path in (project.out / ASIDE).rglob("*") if path.is_file()]
-    assert [name for name in aside if not name.startswith("tapvid_")] == []
-
-    shutil.rmtree(project.out)
-    shutil.unpack_archive(archive, tmp_path, filter="data")
-    released.put(7, 0, "other")
-    other = (tmp_path / "sources/other").rename(tmp_path / "other")
-    for name in "bd":
-        image = sorted(other.rglob("1.png"))[-1].relative_to(other)
-        shutil.copy(other / image, tmp_path / "sources" / name / image)
-    with suppress(InTheWay):
-        released.convert_once(None)
-    assert not lost(project, before)
-
-
-@pytest.mark.expensive
-@with_systems(["pi3"], "pi3")
-def test_a_divided_capture_of_0_13_is_unchanged_with_its_stride(project):
-    """That version also recorded the images that --stride skips."""
-    project.add("a", count=16)
-    project.convert()
-    record = project.out / ".written/sources.jsonl"
-    every = json.loads(record.read_text().splitlines()[-1])
-    shutil.rmtree(project.out)
-    with with_options(project, "--stride", 2):
-        project.convert()
-        entry = json.loads(record.read_text().splitlines()[-1])
-        entry |= {"files": every["files"], "images": every["images"]}
-        for key in ("listed", "lacks_images", "lists_fewer", "lists_skipped"):
-            entry.pop(key, None)
-        record.write_text(json.dumps(entry) + "\n")
-        before = project.samples()
-        assert ASIDE not in project.convert() and project.samples() == before
-
-
-# ------------------------------------------------------------------------------ nothing to keep
-
-
-@with_systems(ALL, "lbm", "stereo")
-def test_overwrite_loses_no_sample_either(project, stored):
-    for name in "ab":
-        cut(project, name, range(2, 6))
-    with with_options(project, "--overwrite"):
-        assert ASIDE in project.convert()
-    assert not lost(project, stored) and ASIDE not in project.convert()
-
-
-@pytest.mark.expensive
-@with_systems(ALL, "lbm", "moge")
-def test_nothing_is_set_aside_while_all_samples_are_written_again(project):
-    def convert(*words):
-        with with_options(project, *words):
-            assert ASIDE not in project.convert() and not list(project.out.rglob(ASIDE))
-
-    project.add("a", "b", "c")
-    convert()
-    convert("--overwrite")
-    for file in project.source.rglob("*.*"):  # as after cp -r
-        os.utime(file, (1e9, 1e9))
-    convert()
-    if project.system == "mvdiff":  # its labels are images
-        convert("--resolution", 12)
-        return
-    for name in "ac":
-        relabel(project.system, project.source / name, 3.0)
-    convert()
-
-
-# ------------------------------------------------------------------------------ who sees it
-
-
-@pytest.mark.expensive
-@with_systems(ALL, "lbm")
-def test_no_reader_index_or_pack_sees_what_is_set_aside(project, stored, tmp_path):
-    """They find the same with it, and once it is deleted."""
-    system, out = project.system, project.out
-    tool = f"{system}/tools/data.py"
-    root = out / "kubric" if system == "lbm" else out
-    trainer = test_changing_data.Project(system, tmp_path, 0, sources=0)
-    trainer.words[trainer.words.index("--data") + 1] = out
-
-    def seen(pack: Path) -> list:
-        if system != "stereo":  # which has none
-            runs.script(tool, "index", root, *["--overwrite"] * (system == "moge"))
-        lists = [path.read_bytes() for path in sorted(root.glob(".*.txt"))]
-        trained, held_out, _ = trainer.start_training()
-        project.capsys.readouterr()
-        runs.call(import_module(f"{system}.tools.data").main, "check", root, *options)
-        checked = project.capsys.readouterr().out
-        runs.script(tool, "pack", out, pack)
-        packed = storage.walk(storage.open_root(pack))[0]
-        return [lists, trained, held_out, checked, packed]
-
-    options = ["--resolution", 8] if system == "mvdiff" else []
-    options += ["--out", tmp_path / "check.png"]
-    cut(project, "a", range(2, 6))
-    project.convert()
-    with_folder = seen(tmp_path / "pack1")
-    shutil.rmtree(out / ASIDE)
-    assert with_folder == seen(tmp_path / "pack2")
-
-
-# ------------------------------------------------------------------------------ small changes
-
-
-@with_systems(["moge", "pi3"], "moge", "pi3")
-def test_a_recording_without_its_first_frame_is_the_same_with_a_stride(project):
-    """None of the frames that are converted now were converted before."""
-    project.add("a", "b", count=8)
-    with with_options(project, "--stride", 2):
-        project.convert()
-        before = samples_in(project.out)
-        cut(project, "b", range(1, 8))
-        assert "WARNING" not in project.convert()
-    assert project.held_out() == ["b"] and len(samples_in(project.out)) == len(before)
-    assert not lost(project, before)
-
-
-@pytest.mark.expensive
-@with_systems(["pi3"], "pi3")
-def test_a_colmap_project_may_get_its_dense_maps_later(project):
-    write_colmap(project.source / "a", walk(3), "txt")
-    project.convert(val=0)
-    sparse = project.contents()
-    undistorted = [(255 - image, depth, pose) for image, depth, pose in walk(3)]
-    write_colmap(project.source / "a", undistorted, "dense", "dense")
-    project.convert(val=0)
-    dense = project.contents()
-    assert dense.keys() == sparse.keys() and all(dense[name] != sparse[name] for name in dense)
+    assert project.set_aside() and not project.lost(stored)

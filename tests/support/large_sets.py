@@ -49,5 +49,5 @@ def scenes_of(root, layout):
 def age(root):
     """Move all times an hour back, in their order: a change now shows on any file system."""
     for path in [root, *root.rglob("*")]:
-        time = path.stat().st_mtime_ns - 3600 * 10**9
-        os.utime(path, ns=(time, time))
+        time = path.lstat().st_mtime_ns - 3600 * 10**9
+        os.utime(path, ns=(time, time), follow_symlinks=False)

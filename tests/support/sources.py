@@ -1,17 +1,23 @@
 """A source for each system's `convert`, and the set that is made of it."""
 
+import re
 import zlib
+from collections import defaultdict
 from importlib import import_module
 from pathlib import Path
+from unittest import mock
 
 import cv2
 import numpy as np
 import pytest
 import runs
+from repetitions import one_of
 
 from common import verdict
 from common.files import storage
+from common.files.outputs import InTheWay
 from common.images import write_image
+from lbm.readers import load_pickle
 from lbm.tools import _clips
 from moge.tools import _lists
 from pi3.tools import data as pi3_tool
@@ -19,6 +25,11 @@ from pi3.tools import data as pi3_tool
 SPLITTING = ["lbm", "stereo", "moge", "pi3"]
 ALL = [*SPLITTING, "mvdiff"]
 OPTIONS = {"lbm": ["--frames", 2, "--stride", 1], "mvdiff": ["--resolution", 8]}
+
+
+def with_systems(systems, *kept):
+    """Parametrize by `system`. `make test` runs only the kept ones; by default, all."""
+    return pytest.mark.parametrize("system", one_of(systems, *kept or systems))
 
 
 def write_source(system: str, folder: Path, count: int = 4, label: float = 2.0) -> None:
@@ -59,6 +70,29 @@ def relabel(system: str, folder: Path, label: float) -> None:
         np.save(part / image.stem, np.full((24, 32), label, np.float32))
 
 
+def samples_in(folder: Path) -> list[dict[str, bytes]]:
+    """The files of each frame, pair, clip or object; and lbm's whole videos."""
+    samples = defaultdict(dict)
+    for path in sorted(folder.glob("[!.]*/**/*.*")):
+        name = path.relative_to(folder).as_posix()
+        if found := re.fullmatch(r"(.*?)(?:color|depth|pose|(?:left|right)/\w+)/(\d+)\..*", name):
+            samples[found.groups()][name] = path.read_bytes()
+        elif path.suffix != ".txt" and path.name != "scene.json" and "/." not in name:
+            samples[str(path.parent).removesuffix("/frames")][name] = path.read_bytes()
+    for path in folder.glob("tapvid_*.pkl"):
+        for name, video in load_pickle(path).items():
+            parts = ("video", "points", "occluded")
+            samples[path, name] = {f"{name}:{part}": video[part].tobytes() for part in parts}
+    return list(samples.values())
+
+
+def files_in(folder: Path, *but: str) -> dict[str, bytes]:
+    """All files but the records in .written/, of which only the mark of unfinished work counts."""
+    paths = {str(it.relative_to(folder)): it for it in folder.rglob("*") if it.is_file()}
+    names = [it for it in paths if ".written/" not in it or it.endswith("/unfinished")]
+    return {name: paths[name].read_bytes() for name in names if not name.startswith(but)}
+
+
 class Project:
     """The folders in/ and out/ of one system."""
 
@@ -71,14 +105,61 @@ class Project:
         for name in names:
             write_source(self.system, self.source / name, count)
 
-    def convert(self, val: int = 1) -> str:
-        """The output. val: in recordings."""
-        words = ["convert", self.source, self.out, *OPTIONS.get(self.system, [])]
+    def rename(self, old: str, new: str) -> None:
+        """Both are relative to in/."""
+        (self.source / old).rename(self.source / new)
+
+    def relabel(self, *names: str, label: float = 3.0) -> None:
+        for name in names:
+            relabel(self.system, self.source / name, label)
+
+    def cut(self, frames: range, *names: str) -> None:
+        """Leave only these frames in the sources. A turntable has two photographs for each."""
+        for name in names:
+            for path in (self.source / name).rglob(4 * "[0-9]" + ".*"):
+                if int(path.stem) // (2 if self.system == "mvdiff" else 1) not in frames:
+                    path.unlink()
+            if self.system == "lbm":
+                self.relabel(name, label=2.0)
+
+    def tool(self, *words) -> int:
+        """The exit code of tools/data.py. A refusal is raised."""
+        return runs.call(import_module(f"{self.system}.tools.data").main, *words)
+
+    def words(self, *options, val: int = 1) -> list:
+        """The command line of `convert`. val: in recordings."""
+        words = ["convert", self.source, self.out, *OPTIONS.get(self.system, []), *options]
         if self.system != "mvdiff":
             words += ["--val", val * (self.val_frames if self.system in ("stereo", "moge") else 1)]
+        return words
+
+    def convert(self, *options, val: int = 1) -> str:
+        """The output. Exit code 1 raises an AssertionError."""
         self.capsys.readouterr()
-        assert runs.call(import_module(f"{self.system}.tools.data").main, *words) in (0, None)
+        assert self.tool(*self.words(*options, val=val)) == 0
         return self.capsys.readouterr().out
+
+    def assert_refused(self, named: str, *options, val: int = 1, error=InTheWay) -> None:
+        """`convert` names this pattern, and leaves the set usable and as it was."""
+        before = self.samples(), samples_in(self.out)
+        with pytest.raises(error, match=named):
+            self.convert(*options, val=val)
+        assert (self.samples(), samples_in(self.out)) == before and not refusal(self.out)
+
+    def interrupt_after(self, owner, name: str, *options, val: int = 1) -> None:
+        """Press Ctrl-C when `convert` has called this function for the first time."""
+        real = getattr(owner, name)
+
+        def stopping(*arguments):
+            real(*arguments)
+            raise KeyboardInterrupt
+
+        with mock.patch.object(owner, name, stopping), pytest.raises(KeyboardInterrupt):
+            self.convert(*options, val=val)
+
+    def forget_sources(self) -> None:
+        """Makes the set one of 0.12, which kept no record of them."""
+        (self.out / ".written/sources.jsonl").unlink()
 
     def held_out(self) -> list[str]:
         if self.system == "stereo":
@@ -97,13 +178,25 @@ class Project:
     def contents(self) -> dict[str, bytes]:
         return {name: content for name, (_, content) in self.samples().items()}
 
+    def set_aside(self) -> list[dict[str, bytes]]:
+        return [it for folder in self.out.glob(".set_aside/*") for it in samples_in(folder)]
+
+    def lost(self, before: list[dict[str, bytes]]) -> list[str]:
+        """The files of these samples that are neither in the set nor set aside."""
+        now = {file for it in samples_in(self.out) + self.set_aside() for file in it.items()}
+        return [file[0] for sample in before for file in sample.items() if file not in now]
+
+
+def skip_label_checks(monkeypatch) -> None:
+    """Noise and blank images say nothing about their labels, so the two are not compared."""
+    monkeypatch.setattr(verdict, "sample", lambda *_, **__: {})
+    monkeypatch.setattr(verdict, "guard", lambda *_: verdict.Finding(""))
+    monkeypatch.setattr(pi3_tool, "examine_each", lambda *_: [verdict.Finding("")])
+
 
 @pytest.fixture
 def project(system, tmp_path, capsys, monkeypatch) -> Project:
-    """The images are noise, so they are not compared with the labels."""
-    monkeypatch.setattr(verdict, "sample", lambda *_: {})
-    monkeypatch.setattr(verdict, "guard", lambda *_: verdict.Finding(""))
-    monkeypatch.setattr(pi3_tool, "examine_each", lambda *_: [verdict.Finding("")])
+    skip_label_checks(monkeypatch)
     return Project(system, tmp_path, capsys)
 
 

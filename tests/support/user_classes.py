@@ -1,4 +1,10 @@
-"""The head of a file with a user's data set class."""
+"""Files with a user's data set class, and reading such a set."""
+
+from pathlib import Path
+from textwrap import dedent
+
+from common import data
+from common.user_data import UserSet
 
 HEAD = """
 import random
@@ -34,3 +40,31 @@ class Items:
     def __getitem__(self, i):
         return self.read(i)
 """
+
+
+def opened(folder: Path, text: str, name: str = "Set") -> UserSet:
+    """The set in a file that has this text from its fourth line on."""
+    folder.mkdir(exist_ok=True)
+    imports = "import os, random\nimport numpy as np\nimport torch\n"
+    (folder / "mine.py").write_text(imports + dedent(text))
+    return UserSet(f"{folder / 'mine.py'}:{name}")
+
+
+def with_item(body: str, count: int = 4) -> str:
+    methods = f"    def __len__(self): return {count}\n    def __getitem__(self, i): {body}\n"
+    return f"class Set:\n{methods}"
+
+
+class Values:
+    """What a loader reads of a set."""
+
+    def __init__(self, source):
+        self.source = source
+
+    def __getitem__(self, index):
+        return self.source.item(index).further()[1]
+
+
+def loaded(source, workers):
+    batches = list(data.loader(Values(source), [[i] for i in range(len(source))], workers))
+    return {key: [batch[key][0].tolist() for batch in batches] for key in batches[0]}

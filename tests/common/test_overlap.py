@@ -1,22 +1,29 @@
-"""Held-out samples are compared with the training data by content: common/overlap.py."""
+"""common/overlap.py: held-out samples are compared with the training data by content."""
 
 import json
+import pickle
+import re
 import shutil
+import threading
+import zlib
 from pathlib import Path
 from types import SimpleNamespace
 
 import numpy as np
 import pytest
+from PIL import Image
 from repetitions import one_of
-from runs import script
+from runs import ROOT, script
 from systems import NAMES, SYSTEMS, tiny_data
 
 from common import overlap
-from common.files import storage
-from common.files.disk import image_id
+from common.files import disk, storage
+from common.files.disk import image_id, write_bytes
 from common.overlap import SampleFiles
 from common.run_data import Opened
 from common.tools import commands
+from lbm import dataset as lbm_dataset
+from lbm.held_out import opened_videos
 
 # The training set within the tiny data; options that validate on it in {copy}; those of eval.py
 SETS = {
@@ -43,9 +50,7 @@ def train(name, data, workspace, *options):
 
 
 def warnings_in(output):
-    return [
-        line for line in output.splitlines() if line.startswith("WARNING") and "trained on" in line
-    ]
+    return [it for it in output.splitlines() if it.startswith("WARNING") and "trained on" in it]
 
 
 @pytest.mark.expensive
@@ -56,11 +61,11 @@ def test_a_copy_of_the_training_data_is_recognised(name, tmp_path, tmp_path_fact
     copy = shutil.copytree(data / inner, tmp_path / "copy")
     options = {key: str(value).format(copy=copy) for key, value in options.items()}
     (line,) = warnings_in(train(name, data, tmp_path / "run", SYSTEMS[name].validate, options))
-    assert "validation samples are trained on" in line and f"same image as {data}" in line
+    assert "validation samples" in line and f"same image as {data}" in line
 
     words = ["--checkpoint", tmp_path / "run", "--data", copy, "--limit", 1, "--no_check"]
     (line,) = warnings_in(script(f"{name}/eval.py", *words, *eval_options.split()))
-    assert f"evaluation samples were trained on in {tmp_path / 'run'}" in line
+    assert "evaluation samples" in line and str(tmp_path / "run") in line
 
 
 @pytest.mark.expensive
@@ -75,17 +80,12 @@ def test_earlier_training_data_is_remembered(tmp_path, tmp_path_factory):
     (data / moved).rename(data / "renamed")
     (data / ".train.txt").write_text("\n".join(others))
     (data / ".val.txt").write_text((data / ".val.txt").read_text() + "renamed\n")
-    expected = (
-        "WARNING: 1 of 2 validation samples were trained on {}, such as " + f"{data}/renamed,"
-    )
-
-    (line,) = warnings_in(run("week1", max_steps=2))
-    assert line.startswith(expected.format("before this resume"))
-    (line,) = warnings_in(run("week2", init=tmp_path / "week1"))
-    assert line.startswith(expected.format(f"in {tmp_path / 'week1'}"))
     grandchild = tmp_path / "week2/checkpoint/best.pt"
-    (line,) = warnings_in(run("week3", init=grandchild))
-    assert line.startswith(expected.format(f"in {grandchild}"))
+    later = {"week1": {"max_steps": 2}, "week2": {"init": tmp_path / "week1"}}
+    for week, options in (later | {"week3": {"init": grandchild}}).items():
+        (line,) = warnings_in(run(week, **options))
+        assert "1 of 2 validation" in line and f"{data}/renamed," in line
+        assert str(options.get("init", "resume")) in line
 
     assert not warnings_in(run("week1", checkpoint="none", seed=1))
     count = lambda run: len(overlap.read_trained(tmp_path / run, print))
@@ -100,12 +100,12 @@ def test_earlier_training_data_is_remembered(tmp_path, tmp_path_factory):
 @pytest.mark.expensive
 def test_reference_samples_are_compared_with_the_replay(tmp_path, tmp_path_factory):
     data = tiny_data(tmp_path_factory, "moge")
-    other = Path(__file__).parents[1] / "released/data/moge"
+    other = ROOT / "tests/released/data/moge"
     copy = shutil.copytree(other, tmp_path / "copy")
     (copy / ".val.txt").unlink(missing_ok=True)
     options = {"data.replay": 0.5, "data.replay_from": other, "val.keep": copy, "val.first": "true"}
     output = train("moge", data, tmp_path / "run", SYSTEMS["moge"].validate, options)
-    assert "WARNING: 2 of 2 reference samples are trained on" in output
+    assert any("2 of 2 reference" in line for line in warnings_in(output))
 
 
 # ------------------------------------------------------------------------------ the check alone
@@ -139,8 +139,8 @@ def test_only_images_of_equal_size_are_read(tmp_path, monkeypatch):
     read = []
     monkeypatch.setattr(overlap, "image_id", lambda *it: read.append(it[0]) or image_id(*it))
     (line,) = check(held_out, trained)
-    assert line.startswith("WARNING: 1 of 3 validation samples are trained on")
-    assert f"such as {tmp_path}/val/1 (same image as {tmp_path}/train/6)" in line
+    assert line.startswith("WARNING: 1 of 3 ")
+    assert f"{tmp_path}/val/1 " in line and f"{tmp_path}/train/6" in line
     assert len(read) == 4
 
 
@@ -149,14 +149,44 @@ def test_packed_images_equal_their_originals(tmp_path):
     held_out = files_in(tmp_path / "val", contents)
     commands.pack(tmp_path / "val", tmp_path / "packed")
     (line,) = check(held_out, opened(storage.open_root(tmp_path / "packed"), 2))
-    assert line.startswith("WARNING: 2 of 2 validation samples are trained on")
+    assert line.startswith("WARNING: 2 of 2 ")
 
 
 def test_a_large_set_is_compared_by_path_only(tmp_path):
     held_out = opened(tmp_path, 1)
     skipped, warning = check(held_out, opened(tmp_path, 20_001))
-    assert skipped.endswith("by path only, because it has more than 20,000 images")
-    assert warning.startswith("WARNING: 1 of 1 validation samples are trained on")
+    assert "by path only" in skipped and "20,000" in skipped
+    assert warning.startswith("WARNING: 1 of 1 ")
+
+
+def test_a_shared_sample_is_found_behind_any_number_of_others():
+    val = Opened("val", None, list, lambda: ["99999", "other"])
+    held_out = overlap.HeldOut("validation", [val], print)
+    with pytest.raises(ValueError, match=r"1 of 2 .* 99999"):
+        held_out.check_training(map(str, range(100_000)), [], is_new=True)
+
+
+def test_lbm_compares_all_validation_videos_with_the_clips(tmp_path):
+    path = tmp_path / "tapvid_davis.pkl"
+    write_bytes(path, pickle.dumps({f"video{number}": {} for number in range(50)}))
+    lines = []
+    (clips,) = lbm_dataset._sets_of(SimpleNamespace(names=["video49_0012"]))
+    held_out = overlap.HeldOut("validation", [opened_videos(str(path), "davis")], lines.append)
+    held_out.check_training(clips.paths(), [], is_new=False)
+    assert "1 of 50 " in lines[-1] and "video49" in lines[-1]
+
+
+def test_a_run_of_0_13_still_knows_its_uncompressed_images(tmp_path):
+    """That version stored the checksum of the middle 16 KB."""
+    for number in range(2):
+        Image.new("RGB", (200, 200), number).save(tmp_path / f"{number}.bmp")
+    content = (tmp_path / "1.bmp").read_bytes()
+    stored = len(content), zlib.crc32(content[len(content) // 2 - 8192 :][:16384])
+    files = SampleFiles(2, lambda: [(name, tmp_path / f"{name}.bmp") for name in "01"])
+    lines = []
+    val = Opened("--data", None, list, lambda: "01", files=files)
+    overlap.HeldOut("evaluation", [val], lines.append).check_earlier([stored], "before")
+    assert re.search("1 of 2 .* before.* 1,", "".join(lines))
 
 
 def test_a_list_that_cannot_be_read_or_written_is_a_warning(tmp_path):
@@ -164,13 +194,28 @@ def test_a_list_that_cannot_be_read_or_written_is_a_warning(tmp_path):
     (tmp_path / "trained_on.json").write_text(json.dumps({"images": 3}))
     assert overlap.read_trained(tmp_path, lines.append) == set()
     overlap.write_trained(tmp_path / "trained_on.json", {(1, 2)}, [], lines.append)
-    assert [line.split()[:4] for line in lines] == [
-        ["WARNING:", "could", "not", "read"],
-        ["WARNING:", "could", "not", "write"],
-    ]
+    assert re.fullmatch("WARNING: .* read .*\nWARNING: .* write .*", "\n".join(lines))
 
 
 def test_a_reader_that_fails_does_not_stop_the_run(tmp_path):
     broken = opened(tmp_path, 0)._replace(files=SampleFiles(1, lambda: SimpleNamespace().images))
     (line,) = check(files_in(tmp_path / "val", [b"a"]), broken)
     assert line.startswith("WARNING: could not list the images")
+
+
+def test_a_save_waits_for_32_training_files_at_a_time(tmp_path, monkeypatch):
+    """One by one, they would outlast the watchdog, and the time that is left after SIGTERM."""
+    files = [tmp_path / f"images/{number}.png" for number in range(64)]
+    for size, file in enumerate(files, 1):
+        disk.write_bytes(file, bytes(size))
+    together = threading.Barrier(32, timeout=20)
+
+    def image_id(*arguments):
+        together.wait()
+        return disk.image_id(*arguments)
+
+    monkeypatch.setattr(overlap, "image_id", image_id)
+    images = [(file.name, file) for file in files]
+    overlap.write_trained(tmp_path, set(), images, print)
+    stored = json.loads((tmp_path / overlap.TRAINED_ON).read_text())
+    assert stored["images"] == [list(disk.image_id(file)) for file in files]

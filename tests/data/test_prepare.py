@@ -1,5 +1,5 @@
-"""Derived copies: prepared sets, latents, packs and `--labels`. One that is used beside its
-originals never gives stale data. Any other is a snapshot.
+"""Prepared sets, latents and packs. A copy that is used beside its originals never gives stale
+data. Any other is a snapshot.
 """
 
 import os
@@ -9,7 +9,6 @@ from pathlib import Path
 import numpy as np
 import pytest
 from PIL import Image
-from repetitions import one_of
 from runs import ROOT, script
 
 from common.files import packed, storage
@@ -110,6 +109,19 @@ def test_copies_in_place_are_still_read_after_cp(home):
     assert values_in(other) == (7, 9)
 
 
+def test_a_copy_that_is_deleted_or_cannot_be_renewed_gives_way_to_its_originals(home):
+    root = write_clips(home / "clips", "ab")
+    script(LBM, "prepare", root)
+    before = values_in(root)
+    for name in ("a/a.npz", "b/frames.npy"):
+        (root / name).unlink()
+    assert values_in(root) == before
+    (root / "a/frames/001.png").write_bytes(b"damaged")
+    script(LBM, "prepare", root, code=1)
+    with pytest.raises(ValueError, match=r"001\.png"):
+        load_frames(root / "a", 2)
+
+
 def test_in_place_originals_may_be_added_and_deleted(home):
     root = write_clips(home / "clips", "ab")
     script(LBM, "prepare", root)
@@ -120,33 +132,6 @@ def test_in_place_originals_may_be_added_and_deleted(home):
     assert list(first_frames(root, "ac")) == [first, root / "c/frames/000.png"]
     script(LBM, "prepare", root)
     assert list(first_frames(root, "ac")) == [first, root / "c/frames/000.png"]
-
-
-def test_a_deleted_copy_gives_way_to_its_originals(home):
-    root = write_clips(home / "clips", "ab")
-    script(LBM, "prepare", root)
-    before = values_in(root)
-    for name in ("a/a.npz", "b/frames.npy"):
-        (root / name).unlink()
-    assert values_in(root) == before
-
-
-def test_a_removed_clip_is_reported_and_its_copy_stays(home):
-    root, out = write_clips(home / "clips", "ab"), home / "prepared"
-    script(LBM, "prepare", root, "--out", out)
-    shutil.rmtree(root / "a")
-    write_clips(root, "c")
-    assert str(out / "a") in script(LBM, "prepare", root, "--out", out)
-    assert list(list_sequences(out)) == ["a", "b", "c"]
-
-
-def test_a_clip_that_cannot_be_renewed_is_not_read_from_its_copy(home):
-    root = write_clips(home / "clips", "ab")
-    script(LBM, "prepare", root)
-    (root / "a/frames/001.png").write_bytes(b"damaged")
-    script(LBM, "prepare", root, code=1)
-    with pytest.raises(ValueError, match=r"001\.png"):
-        load_frames(root / "a", 2)
 
 
 def test_each_source_of_one_folder_is_renewed_alone(home):
@@ -164,6 +149,13 @@ def test_each_source_of_one_folder_is_renewed_alone(home):
 def prepared(home):
     script(LBM, "prepare", write_clips(home / "clips", "ab"), "--out", home / "prepared")
     return home / "prepared"
+
+
+def test_a_removed_clip_is_reported_and_its_copy_stays(home, prepared):
+    shutil.rmtree(home / "clips/a")
+    root = write_clips(home / "clips", "c")
+    assert str(prepared / "a") in script(LBM, "prepare", root, "--out", prepared)
+    assert list(list_sequences(prepared)) == ["a", "b", "c"]
 
 
 def test_a_copy_needs_neither_its_source_nor_its_image_ids(home, prepared):
@@ -237,25 +229,18 @@ def test_a_pack_of_equal_size_is_another_version(home, changed):
 # ------------------------------------------------------------------------------ mvdiff
 
 
-def test_changed_renderings_are_prepared_again(home):
-    root, out = write_objects(home / "objects", "ab"), home / "prepared"
-    words = [MVDIFF, "prepare", root, "--out", out, "--resolution", 16, "--num_views", 4]
-    script(*words)
-    shutil.rmtree(root / "a")
-    write_objects(root, "bc", seed=100)
-    script(*words)
-    dataset = MultiViewDataset(str(out), resolution=16, num_views=4)
-    ids = [image_id(root / name / "rgb_000_front.png") for name in "bc"]
-    assert list(dataset.names) == ["b", "c"] and list(first_images(dataset.source, "bc")) == ids
-
-
-def test_prepared_objects_whose_renderings_are_gone_are_set_aside(home):
-    root, out = write_objects(home / "objects", "abcd"), home / "prepared"
+def test_changed_renderings_are_prepared_again_and_removed_ones_are_set_aside(home):
+    root, out = write_objects(home / "objects", "abc"), home / "prepared"
     words = [MVDIFF, "prepare", root, "--out", out, "--resolution", 16, "--num_views", 4]
     script(*words)
     content = (out / "a.npy").read_bytes()
     shutil.rmtree(root / "a")
+    write_objects(root, "cd", seed=100)
     assert script(*words).count(str(out / ".set_aside/1")) == 1
+    dataset = MultiViewDataset(str(out), resolution=16, num_views=4)
+    ids = [image_id(root / name / "rgb_000_front.png") for name in "bcd"]
+    assert list(dataset.names) == [*"bcd"] and list(first_images(dataset.source, "bcd")) == ids
+
     assert ".set_aside" not in script(*words)
     shutil.rmtree(root / "b")
     assert str(out / ".set_aside/2") in script(*words, "--overwrite")
@@ -305,35 +290,3 @@ def test_latents_of_other_objects_are_refused_only_on_proof(home, monkeypatch):
     for root in (lamps, namesakes):
         with pytest.raises(ValueError, match=root.name):
             open_cached(root, cache)
-
-
-# ------------------------------------------------------------------------------ labels
-
-LABELS = {
-    "lbm": "{0}/left --grid 2 --no_video",
-    "moge": "{0}/left --num_tokens 16 --fov_x 60",
-    "stereo": "{0}/left {0}/right --iters 1 --scale 1",
-}
-
-
-@pytest.mark.expensive
-@pytest.mark.parametrize("system", one_of(LABELS, "moge"))
-def test_labels_of_other_images_with_the_same_names_are_refused(tmp_path, system):
-    def label(name: str, code: int = 0) -> str:
-        words = [*LABELS[system].format(tmp_path / name).split(), "--checkpoint", "small"]
-        words += ["--out", tmp_path / "out", "--labels", tmp_path / "labels"]
-        return script(f"{system}/infer.py", *words, code=code)
-
-    def labels() -> dict[Path, bytes]:
-        return {it: it.read_bytes() for it in (tmp_path / "labels").rglob("*") if it.is_file()}
-
-    for seed, name in enumerate(["week1", "week2"]):
-        for file in ("left/0.png", "left/1.png", "right/0.png", "right/1.png"):
-            write_image(tmp_path / name / file, np.tile(noise(seed), (2, 4, 1)))
-    label("week1")
-    shutil.copytree(tmp_path / "week1", tmp_path / "copy")
-    label("copy")
-    shutil.rmtree(tmp_path / "copy")
-    before = labels()
-    assert "was made from" in label("week2", code=2)
-    assert labels() == before

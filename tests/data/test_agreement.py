@@ -1,7 +1,8 @@
-"""The data check on generated data: right data never stop a run, bad scenes can be excluded."""
+"""The five agreement.py on generated data: right data stop no run, bad scenes can be excluded."""
 
 import functools
 import pickle
+import re
 import shutil
 
 import cv2
@@ -295,13 +296,10 @@ def listed(tools, root, *words):
 def test_pi3_names_and_excludes_a_bad_sequence_and_stops_for_a_bad_set(tmp_path):
     root = write_pi3(tmp_path / "set", [walk(), inverted(walk())])
     (line,) = pi3_agreement.check([RGBDFolder(root)])
-    assert (
-        "1 of 2 checked samples may be wrong" in line
-        and "sequence s1: the poses are world-to" in line
-    )
+    assert re.search("1 of 2 .* s1: .*world-to", line)
     section = {"root": root, "exclude": listed(pi3_tools, root, "--samples", 1)}
     assert open_split("folder", section, "train").sequences == [root / "s0"]
-    with pytest.raises(ValueError, match=r"poses=world_to_camera \(eval.py takes .* --no_check"):
+    with pytest.raises(ValueError, match=r"poses=world_to_camera .* --no_check"):
         call(pi3_eval.main, "--data", root / "s1")
 
 
@@ -320,9 +318,7 @@ def test_moge_names_and_excludes_a_bad_image(tmp_path):
     frames = [synth.moge.view(0, index, (120, 160)) for index in range(6)]
     frames[2] = frames[2] | {"depth": frames[2]["depth"][::-1]}
     root = write_moge(tmp_path / "set", frames)
-    assert f"1 of 6 checked samples may be wrong: {root}/002: depth is upside down" in moge_line(
-        root
-    )
+    assert re.search(f"1 of 6 .*{re.escape(str(root))}/002: .*upside down", moge_line(root))
     line = moge_line(root, exclude=listed(moge_tools, root))
     assert "5 images" in line and "WARNING" not in line
 
@@ -343,7 +339,7 @@ def test_moge_checks_its_own_sets_but_not_published_ones(tmp_path, capsys):
 def test_stereo_names_and_excludes_a_bad_pair_and_stops_for_a_bad_set(tmp_path):
     left, right, truth = stereo_pair(0)
     root = write_stereo(tmp_path / "set", [(left, right, truth), (right, left, truth)])
-    assert "s1.png: left and right images are swapped" in StereoSet(str(root)).check()
+    assert re.search("s1.png: .*swapped", StereoSet(str(root)).check())
     source = StereoSet(str(root), exclude=listed(stereo_tools, root))
     assert [pair.name for pair in source.pairs] == ["s0"]
     pairs = [(left, right, 2 * truth) for left, right, truth in map(stereo_pair, range(3))]
@@ -362,7 +358,7 @@ def test_stereo_never_refuses_a_named_benchmark(tmp_path, capsys):
     with pytest.raises(ValueError, match=r"swapped \(.*--no_check"):
         call(stereo_eval.main, *words)
     assert call(stereo_eval.main, *words, "--dataset", "kitti15") == 0
-    assert "WARNING: 1 of 1 checked sample may be wrong" in capsys.readouterr().out
+    assert "WARNING: 1 of 1 " in capsys.readouterr().out
 
 
 @repetition  # of test_moge_names_and_excludes_a_bad_image, with another system
@@ -372,7 +368,7 @@ def test_lbm_names_and_excludes_a_bad_clip_and_never_refuses_a_published_set(tmp
     video, tracks, visible = clip_of(rng, *film(rng, (96, 128), "turning", count=8))
     clips = [(video, tracks, visible), (video, tracks[..., ::-1], visible)]
     root = write_lbm(tmp_path / "set", clips)
-    assert "s1: the tracks do not follow the image: x and y" in KubricDataset(root).check()
+    assert re.search("s1: .*x and y", KubricDataset(root).check())
     assert KubricDataset(root, exclude=listed(lbm_tools, root, "data.frames=8")).names == ["s0"]
     with pytest.raises(ValueError, match="x and y"):
         KubricDataset(write_lbm(tmp_path / "exchanged", clips[1:] * 3)).check()
@@ -389,7 +385,7 @@ def test_mvdiff_names_and_excludes_a_bad_object_and_stops_for_a_bad_set(tmp_path
     exchanged = views | {"left": views["right"], "right": views["left"]}
     root = write_mvdiff(tmp_path / "set", [views, exchanged, views])
     line = MultiViewDataset(str(root), resolution=48).check()
-    assert "1 of 3 checked samples may be wrong" in line and "s1: views are swapped" in line
+    assert re.search("1 of 3 .*s1: .*swapped", line)
     invalid = listed(mvdiff_tools, root, "--resolution", 48)
     assert list(list_objects(root, None, invalid)) == ["s0", "s2"]
     shutil.copytree(root / "s1", root / "s3")

@@ -6,7 +6,9 @@ import pickle
 import re
 import shutil
 from importlib import import_module
+from unittest import mock
 
+import cv2
 import fsspec
 import lbm_runs
 import numpy as np
@@ -18,14 +20,18 @@ from remember import remembered
 from repetitions import repetition
 from runs import ROOT, call, generated, script
 from stereo_trees import forms, put, random_pair
-from systems import SYSTEMS
+from systems import NAMES, SYSTEMS, tiny_data
 from user_classes import HEAD
 
 from common.tools import commands
 from lbm import agreement as lbm_agreement
 from lbm.readers import load_pickle
+from pi3.readers import find_reader
+from pi3.tools.data import find_readers
 from stereo import readers as stereo_readers
-from stereo.dataset import open_sets
+from stereo.dataset import StereoSet, open_sets
+from stereo.readers import left_images, list_pairs, shown_name
+from stereo.tools.data import textured_pair, write_pair
 
 pytestmark = pytest.mark.usefixtures("run_opencv_once")
 
@@ -93,7 +99,25 @@ def test_the_help_says_what_the_check_finds_and_misses(system):
     assert "\nFinds:" in text and "\nMisses:" in text
 
 
+@pytest.mark.parametrize("name", NAMES)
+def test_check_reads_on_its_workers(name, tmp_path, tmp_path_factory, monkeypatch):
+    class Reached(Exception):
+        pass
+
+    def reading(count, read, scope, unit):
+        read(0)
+        raise Reached(scope.workers)
+
+    monkeypatch.setattr(f"{name}.tools.check.read_all", reading)
+    root = tiny_data(tmp_path_factory, name) / {"lbm": "movi_f"}.get(name, "")
+    words = ["check", root, "--workers", 3, "--out", tmp_path / "check.png"]
+    words += ["data.frames=2"] if name == "lbm" else []
+    with pytest.raises(Reached, match="3"):
+        call(import_module(f"{name}.tools.data").main, *words)
+
+
 # ------------------------------------------------------------------------------ lbm
+
 
 SHORT = ("--data.frames", 4, "--model.input_size", "[64,96]")
 
@@ -107,7 +131,7 @@ def converted_clips(tmp_path, tmp_path_factory):
 
 
 @pytest.mark.expensive
-def test_lbm(converted_clips, check, classes, tmp_path, tmp_path_factory):
+def test_every_form_of_clips(converted_clips, check, classes, tmp_path, tmp_path_factory):
     clips = lbm_runs.clips(tmp_path_factory)
     script("lbm/tools/data.py", "prepare", clips / "movi_f", "--out", tmp_path / "prepared")
     for root in (clips / "movi_f", tmp_path / "prepared"):
@@ -141,8 +165,8 @@ def pairs(tmp_path, tmp_path_factory):
     return shutil.copytree(generated(tmp_path_factory, "stereo", *options), tmp_path / "own")
 
 
-@repetition  # of test_lbm and test_pi3, with another system
-def test_stereo(pairs, check, classes, tmp_path):
+@repetition  # of the tests of clips and sequences
+def test_every_form_of_pairs(pairs, check, classes, tmp_path):
     for root in stored(pairs, tmp_path):
         assert check("stereo", root).endswith("0 problems in 6 pairs\n")
     assert check("stereo", pairs / "train").endswith("0 problems in 4 pairs\n")
@@ -167,11 +191,40 @@ def test_stereo_trains_without_the_pairs_that_check_lists(pairs, check, tmp_path
     assert [pair.name for pair in held_out.pairs] == ["0000"]
 
 
+@pytest.mark.expensive
+def test_converted_pairs_are_shown_by_their_source_names(tmp_path, check):
+    source, out = tmp_path / "source", tmp_path / "out"
+    script("stereo/tools/data.py", "textures", source, "--pairs", 2)
+    for file in list(source.glob("*/*/*.png")):
+        file.rename(file.with_stem({"0000": "cellar", "0001": "garden"}[file.stem]))
+    assert ": garden\n" in script("stereo/tools/data.py", "convert", source, out, "--val", 1)
+    with mock.patch.object(cv2, "putText", wraps=cv2.putText) as put_text:
+        check("stereo", out)
+    written = {it.args[1] for it in put_text.call_args_list}
+    names = {"cellar (train/000000)", "garden (val/000000)"}
+    assert names | {"left image", "Disparity: small (far)"} <= written
+
+    script("stereo/tools/data.py", "pack", out, tmp_path / "packed")
+    assert set(map(shown_name, list_pairs(tmp_path / "packed"))) == names
+    assert list(map(shown_name, list_pairs(source))) == ["cellar", "garden"]
+
+
+@pytest.mark.expensive
+def test_a_check_of_some_pairs_says_how_many(tmp_path):
+    rng = np.random.default_rng(0)
+    for number in range(10):
+        left, right, disparity = textured_pair(rng)
+        write_pair(tmp_path, f"{number}", [left, right], [disparity])
+    assert "(8 of 10 checked)" in StereoSet(str(tmp_path)).check()
+    pairs = list_pairs(tmp_path, exclude=["3"])
+    assert list(left_images(pairs)) == [pair.left for pair in pairs] and len(pairs) == 9
+
+
 # ------------------------------------------------------------------------------ moge
 
 
-@repetition  # of test_lbm and test_pi3, with another system
-def test_moge(check, classes, tmp_path, tmp_path_factory):
+@repetition  # of the tests of clips and sequences
+def test_every_form_of_images(check, classes, tmp_path, tmp_path_factory):
     options = ("--scenes", "6", "--val_scenes", "2", "--size", "64x80")
     images = shutil.copytree(generated(tmp_path_factory, "moge", *options), tmp_path / "own")
     for root in stored(images, tmp_path):
@@ -187,6 +240,7 @@ def test_moge(check, classes, tmp_path, tmp_path_factory):
 
 # ------------------------------------------------------------------------------ pi3
 
+
 FEW = ("--samples", 1, "--views", 2)
 
 
@@ -196,7 +250,7 @@ def frames():
 
 
 @pytest.mark.expensive
-def test_pi3(frames, check, classes, tmp_path):
+def test_every_form_of_sequences(frames, check, classes, tmp_path):
     for name in ("one", "val/two"):
         write_sequence(tmp_path / "own" / name, frames)
     both = "folder train: 1 sequence, folder val: 1 sequence; 0 problems\n"
@@ -231,11 +285,20 @@ def test_pi3_reads_own_sequences_with_the_names_of_scannet(frames, check, tmp_pa
     assert check("pi3", tmp_path / "own", *FEW).endswith("folder train: 1 sequence; 0 problems\n")
 
 
+def test_pi3_says_nothing_of_hypersim_in_another_layout(tmp_path, capsys):
+    view = {"rgb": np.zeros((18, 32, 3), np.uint8), "depth": np.ones((18, 32), np.float32)}
+    view |= {"K": np.array([[30.0, 0, 16], [0, 30, 9], [0, 0, 1]]), "cam_to_world": np.eye(4)}
+    write_omega(tmp_path / "ai_001_001", [view] * 2)
+    assert type(find_reader(tmp_path)).__name__ == "VGGTOmega"
+    assert list(find_readers(tmp_path, {})) == ["vggt_omega train"]
+    assert "Hypersim" not in capsys.readouterr().out
+
+
 # ------------------------------------------------------------------------------ mvdiff
 
 
-@repetition  # of test_lbm and test_pi3, with another system
-def test_mvdiff(check, classes, tmp_path, tmp_path_factory):
+@repetition  # of the tests of clips and sequences
+def test_every_form_of_objects(check, classes, tmp_path, tmp_path_factory):
     renderings = generated(tmp_path_factory, "mvdiff", "--scenes", "5", "--size", "32x32")
     objects = shutil.copytree(renderings, tmp_path / "own")
     small = ("--resolution", 32)

@@ -243,7 +243,8 @@ def test_a_run_resumes_as_it_began(write, tmp_path, tmp_path_factory):
 def test_a_generator_of_the_class_is_reported(write, tmp_path, capsys):
     file = write("rng = np.random.default_rng(0)\nSet = Items(lambda i: {'x': rng.random()})")
     reader_of(tmp_path, file + "Set")
-    assert "not resume exactly" in capsys.readouterr().out
+    output = capsys.readouterr().out
+    assert "mine.py:Set[0]" in output and "not resume exactly" in output
 
 
 SEEDS_ITSELF = """

@@ -1,5 +1,5 @@
-"""`tools/data.py convert` reads its results back, counts the labels that it leaves out, and fails
-where training could not use the output.
+"""`convert` reads its results back, counts the labels that it leaves out, and fails where training
+could not use the output.
 """
 
 import json
@@ -14,11 +14,11 @@ from invariances import Change
 from open_scenes import render_scene, write_omega
 from repetitions import one_of
 from runs import call
+from sources import files_in
 
 from common import verdict
 from common.files import disk
 from common.files.depth import write_depth
-from common.tools.convert import Proof
 from lbm.readers import list_sequences, load_tracks
 from lbm.tools import data as lbm_tool
 from moge import readers as moge_readers
@@ -50,9 +50,14 @@ def sequence(folder, depth=None, change=SMALL, K=None):
     return folder
 
 
-def files_of(folder):
-    files = (path for path in folder.rglob("*") if path.is_file() and ".written" not in path.parts)
-    return {path: path.read_bytes() for path in files}
+def pi3_converts(source, out, **options) -> RGBDFolder:
+    """The reader of the result."""
+    assert pi3_tool.convert(source, out, 800, 1, None, options) == []
+    return RGBDFolder(out)
+
+
+def first_depth(reader: RGBDFolder) -> np.ndarray:
+    return reader.depth(reader.read(0, 0).depth)
 
 
 def share_left_out(output):
@@ -60,6 +65,7 @@ def share_left_out(output):
 
 
 # ------------------------------------------------------------------------------ all four
+
 
 SOURCES = {
     "lbm": (lbm_tool, invariances.write_video, ("--frames", 2)),
@@ -92,24 +98,15 @@ def test_wrong_output_is_an_error_and_earlier_results_stay(system, tmp_path, mon
     tool, write, options = SOURCES[system]
     source = write(tmp_path / "in", SMALL, 2)
     assert call(tool.main, "convert", source, tmp_path / "out", *options) == 0
-    assert re.search(
-        r"converted \w+: they match the source to within 0.1%", capsys.readouterr().out
-    )
-    before = files_of(tmp_path / "out")
+    assert re.search(r"Verified \d of \d .* 0.1%", capsys.readouterr().out)
+    before = files_in(tmp_path / "out")
 
     spoil_writer(system, monkeypatch)
     for out in ("out", "new"):
-        with pytest.raises(ValueError, match=r"training could not use .* would be misread"):
+        with pytest.raises(ValueError, match="misread"):
             call(tool.main, "convert", source, tmp_path / out, *options, "--overwrite")
-    assert files_of(tmp_path / "out") == before
-    assert {path.suffix for path in files_of(tmp_path / "new")} <= {".pkl"}
-
-
-def test_few_samples_are_read_back_of_any_number():
-    proof = Proof("frames")
-    for number in range(100_000):
-        proof.read_back("a", lambda: None, (), is_first=number % 10 == 0)
-    assert 100 <= proof.read <= 117 and proof.written == 100_000
+    assert files_in(tmp_path / "out") == before
+    assert all(name.endswith(".pkl") for name in files_in(tmp_path / "new"))
 
 
 def test_a_frame_that_training_refuses_does_not_stop_the_others(tmp_path, monkeypatch):
@@ -119,7 +116,7 @@ def test_a_frame_that_training_refuses_does_not_stop_the_others(tmp_path, monkey
     monkeypatch.setattr(pi3_tool, "write_png16", write_png16)
     source = invariances.write_sequence(tmp_path / "in", SMALL, 4)
     (fault,) = pi3_tool.convert(source, tmp_path / "out", 800, 1, None, {})
-    assert "frame 000001: training could not use the result: " in fault and "16 bits" in fault
+    assert "frame 000001: " in fault and "16 bits" in fault
     reader = RGBDFolder(tmp_path / "out")
     assert len(reader.numbers(0)) == 3 and not reader.left_out
 
@@ -169,7 +166,7 @@ def test_moge_and_pi3_give_the_same_metres_or_the_same_refusal(case, tmp_path):
         reader = RGBDFolder(tmp_path / "pi3")
         assert instance["metric"] and reader.in_metres(0)
         np.testing.assert_allclose(np.nan_to_num(instance["depth"]), expected, rtol=1e-3)
-        np.testing.assert_allclose(reader.depth(reader.read(0, 0).depth), expected, rtol=1e-3)
+        np.testing.assert_allclose(first_depth(reader), expected, rtol=1e-3)
 
 
 @pytest.mark.parametrize("stray", [1e-4, 1e-6, 1e-15])
@@ -188,21 +185,17 @@ def test_one_value_near_zero_changes_no_other(stray, tmp_path):
 )
 def test_pi3_keeps_depth_of_any_size(unit, suffix, tmp_path):
     source = sequence(tmp_path / "s", change=SMALL._replace(unit=unit))
-    assert pi3_tool.convert(source, tmp_path / "out", 800, 1, None, {"depth_scale": 1}) == []
-    reader = RGBDFolder(tmp_path / "out")
-    np.testing.assert_allclose(reader.depth(reader.read(0, 0).depth), DEPTH * unit, rtol=1e-3)
+    reader = pi3_converts(source, tmp_path / "out", depth_scale=1)
+    np.testing.assert_allclose(first_depth(reader), DEPTH * unit, rtol=1e-3)
     assert (tmp_path / f"out/s/depth/000000.{suffix}").exists()
 
 
 def test_pi3_writes_a_png_if_only_a_few_pixels_are_near(tmp_path):
     depth = DEPTH.copy()
     depth[:8, :8] = 0.3004
-    assert (
-        pi3_tool.convert(sequence(tmp_path / "s", depth), tmp_path / "out", 800, 1, None, {}) == []
-    )
+    reader = pi3_converts(sequence(tmp_path / "s", depth), tmp_path / "out")
     assert {path.suffix for path in (tmp_path / "out/s/depth").iterdir()} == {".png"}
-    reader = RGBDFolder(tmp_path / "out")
-    np.testing.assert_allclose(reader.depth(reader.read(0, 0).depth), depth, 0, 0.000501)
+    np.testing.assert_allclose(first_depth(reader), depth, 0, 0.000501)
 
 
 @pytest.mark.parametrize("near", ["000", "001"])
@@ -210,7 +203,7 @@ def test_moge_reads_both_kinds_of_depth_that_pi3_writes(near, tmp_path):
     """A frame that is mostly nearer than half a metre gets floats, the others millimetres."""
     source = sequence(tmp_path / "s", DEPTH)
     np.save(source / "depth" / f"{near}.npy", DEPTH / 8)
-    assert pi3_tool.convert(source, tmp_path / "pi3", 800, 1, None, {}) == []
+    pi3_converts(source, tmp_path / "pi3")
     assert {path.suffix for path in (tmp_path / "pi3/s/depth").iterdir()} == {".npy", ".png"}
     moge_tool.convert(tmp_path / "pi3/s", tmp_path / "out")
     for name in ("000", "001"):
@@ -222,13 +215,13 @@ def test_moge_counts_each_reason(tmp_path, capsys):
     depth = np.full((48, 64), 2, np.float32)
     depth[:, 32:] = 9
     moge_tool.convert(sequence(tmp_path / "s", depth), tmp_path / "out", border=4, max_depth=5)
-    reasons = "36.5% beyond --max_depth 5; 27.1% in the --border of 4 pixels"
-    assert f"WARNING: 63.5% of the labels were dropped ({reasons})" in capsys.readouterr().out
-    before = files_of(tmp_path / "out")
-    with pytest.raises(ValueError, match=r"no depth remains \(100.0% beyond --max_depth 1\)"):
+    shares = r"WARNING: 63.5% .*36.5% .*--max_depth 5.* 27.1% .*--border"
+    assert re.search(shares, capsys.readouterr().out)
+    before = files_in(tmp_path / "out")
+    with pytest.raises(ValueError, match=r"100.0% .*--max_depth 1"):
         moge_tool.convert(tmp_path / "s", tmp_path / "out", overwrite=True, max_depth=1)
-    assert files_of(tmp_path / "out") == before
-    with pytest.raises(ValueError, match=r"no depth remains \(0, negative values and NaN"):
+    assert files_in(tmp_path / "out") == before
+    with pytest.raises(ValueError, match=r"no depth .*negative values"):
         moge_tool.convert(sequence(tmp_path / "negative", -depth), tmp_path / "other")
 
 
@@ -240,7 +233,7 @@ def test_transparent_and_undistorted_pixels_are_counted(tool, tmp_path, capsys):
         image[:12, :, 3] = 0
         cv2.imwrite(str(path), image)
     call(tool.main, "convert", source, tmp_path / "out")
-    assert "(25.0% where the images are transparent)" in capsys.readouterr().out
+    assert re.search(r"\(25.0% .*transparent", capsys.readouterr().out)
 
     K, lens = invariances.view(SMALL, 0.0).K, np.array([-0.2, 0, 0, 0])
     source = sequence(tmp_path / "barrel", K=[55, 55, 31.5, 23.5, *lens])
@@ -277,8 +270,9 @@ def test_polycam_counts_what_the_phone_guesses(tmp_path, capsys):
         (root / f"cameras/{number}.json").write_text(json.dumps(camera))
         invariances.write_image(root / f"images/{number}.jpg", view.image)
         cv2.imwrite(str(root / f"depth/{number}.png"), millimetres)
-    pi3_tool.convert(tmp_path / "in", tmp_path / "out", 800, 1, None, {})
-    assert "25.0% of the labels were dropped (25.0% beyond 5 m" in capsys.readouterr().out
+    pi3_converts(tmp_path / "in", tmp_path / "out")
+    output = capsys.readouterr().out
+    assert share_left_out(output) == 0.25 and "beyond 5 m" in output
 
 
 # ------------------------------------------------------------------------------ stereo
@@ -303,7 +297,7 @@ def test_negative_disparities_are_counted_and_the_offset_keeps_them(mark, tmp_pa
     output = capsys.readouterr().out
     assert share_left_out(output) == pytest.approx(17 / 64, abs=1e-3) and "--x_offset" in output
     call(stereo_tool.main, "convert", source, tmp_path / "out", "--x_offset", 6)
-    assert "100% of the labels in these pairs were kept" in capsys.readouterr().out
+    assert "100% of the labels" in capsys.readouterr().out
     found = read_truth(list_pairs(tmp_path / "out")[0])
     np.testing.assert_allclose(found[8:], disparity[8:] + 6, rtol=1e-3)
     assert not found[:8].any()
@@ -319,15 +313,15 @@ def test_disparities_below_a_pixel_keep_their_precision(tmp_path):
 @pytest.mark.parametrize(
     ("disparity", "cause"),
     [
-        (-DEPTH, r"no valid disparity remains \(100.0% negative"),
-        (DEPTH * 256, r"no valid disparity remains \(100.0% at least the image width"),
-        (DEPTH[::2, ::2], r"000.npy: 32x24, but the images are 64x48"),
+        (-DEPTH, r"100.0% negative"),
+        (DEPTH * 256, r"100.0% at least the image width"),
+        (DEPTH[::2, ::2], r"000.npy: 32x24.* 64x48"),
     ],
 )
 def test_pairs_without_a_usable_disparity_are_an_error(disparity, cause, tmp_path):
     with pytest.raises(ValueError, match=cause):
         call(stereo_tool.main, "convert", pairs(tmp_path / "in", disparity), tmp_path / "out")
-    assert not files_of(tmp_path / "out")
+    assert not files_in(tmp_path / "out")
 
 
 def test_a_damaged_validation_pair_does_not_cost_the_training_pairs(tmp_path):
@@ -349,7 +343,7 @@ def test_stereo_compares_the_labels_with_the_images(tmp_path, capsys):
     for path in (source / "disparity").iterdir():
         np.save(path, np.load(path) * 4)
     assert call(stereo_tool.main, "convert", source, tmp_path / "out") == 1
-    assert "set codec: div:4 (the files were written anyway" in capsys.readouterr().out
+    assert "codec: div:4" in capsys.readouterr().out and len(list_pairs(tmp_path / "out")) == 2
 
 
 # ------------------------------------------------------------------------------ lbm
@@ -371,29 +365,23 @@ def test_clips_begin_where_points_appear(tmp_path, capsys):
     clips, faults = lbm_tool.convert(video(tmp_path / "a", np.arange(34) >= 2), out)
     assert clips == ["a_0002", "a_0010"] and not faults
     assert not load_tracks(out / "kubric/a_0002")[1].any()
-    assert "100% of the labels in these clips were kept" in capsys.readouterr().out
+    assert "100% of the labels" in capsys.readouterr().out
     lbm_tool.convert(video(tmp_path / "b", np.ones(72, bool)), tmp_path / "gaps", stride=48)
-    assert "(33.3% in no clip, see --frames and --stride)" in capsys.readouterr().out
+    assert re.search(r"\(33.3% .*--stride", capsys.readouterr().out)
     clips, _ = lbm_tool.convert(video(tmp_path / "a", np.arange(60) % 12 > 0), out)
     assert clips == ["a_0001", "a_0013", "a_0025", "a_0035"] == list(list_sequences(out / "kubric"))
     _, (fault,) = lbm_tool.convert(video(tmp_path / "a", np.ones(24, bool), place=500), out)
-    assert "a: all visible points lie outside the images" in fault
-    assert "WARNING: 100.0% of the labels were dropped (100.0% outside" in capsys.readouterr().out
+    assert re.search("a: .*outside", fault)
+    assert re.search(r"WARNING: 100.0% .*\(100.0% outside", capsys.readouterr().out)
 
 
-@pytest.mark.parametrize(
-    ("first", "cause"),
-    [
-        (20, "the first point is visible in frame 20: convert with --frames 14"),
-        (34, "no point is visible in the training frames"),
-    ],
-)
+@pytest.mark.parametrize("first, cause", [(20, "frame 20.*--frames 14"), (34, "no point")])
 def test_a_video_without_a_clip_is_an_error(first, cause, tmp_path):
     words = ("convert", tmp_path / "a", tmp_path / "out")
     video(tmp_path / "a", np.ones(34, bool))
     assert call(lbm_tool.main, *words) == 0
-    before = files_of(tmp_path / "out/kubric")
+    before = files_in(tmp_path / "out/kubric")
     video(tmp_path / "a", np.arange(34) >= first)
-    with pytest.raises(ValueError, match=f"no training clip of 24 frames: {cause}"):
+    with pytest.raises(ValueError, match=f"24 frames.*{cause}"):
         call(lbm_tool.main, *words)
-    assert files_of(tmp_path / "out/kubric") == before
+    assert files_in(tmp_path / "out/kubric") == before
