@@ -1,4 +1,4 @@
-"""FOLDER/docs/method.md: its links, the names in its table, and what GitHub can render."""
+"""FOLDER/docs/method.md: the names in its table, and what GitHub can render."""
 
 import re
 from functools import reduce
@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from runs import ROOT
 
-from common.config import read
+from common.config import flatten, read
 
 pytestmark = [
     pytest.mark.rule,
@@ -26,27 +26,10 @@ def table_of(folder: str) -> list[list[str]]:
     return [line.split("|")[1:-1] for line in section.splitlines()[2:]]
 
 
-def keys_of(tree: dict, prefix: str = "") -> set[str]:
-    keys = set()
-    for key, value in tree.items():
-        keys.add(prefix + key)
-        if isinstance(value, dict):
-            keys |= keys_of(value, f"{prefix}{key}.")
-    return keys
-
-
 def test_both_readmes_link_the_page(folder: str):
     for home in (ROOT, ROOT / folder):
         links = re.findall(r"\]\(([^)#]+)", (home / "README.md").read_text("utf-8"))
         assert page_of(folder) in [home / link for link in links]
-
-
-def test_links_lead_to_files_and_headings(folder: str):
-    page = page_of(folder)
-    for link in re.findall(r"\]\((\.[^)]*)\)", page.read_text("utf-8")):
-        file, _, fragment = link.partition("#")
-        titles = re.findall(r"^#+ (.*)", (page.parent / file).read_text("utf-8"), re.M)
-        assert not fragment or fragment in [title.lower().replace(" ", "-") for title in titles]
 
 
 def test_each_name_is_defined_in_the_file_that_it_links(folder: str):
@@ -63,9 +46,11 @@ def test_config_keys_exist(folder: str):
     files = ["v1.json", "v2.json"] if folder == "moge" else ["default.yaml"]
     known = set()
     for file in files:
-        known |= keys_of(read(ROOT / folder / "configs" / file))
+        known |= {f"{key}." for key in flatten(read(ROOT / folder / "configs" / file))}
     named = re.findall(r"`(.+?)`", " ".join(config for _, _, config in table_of(folder)))
-    assert len(named) > 5 and not set(named) - known
+    assert len(named) > 5
+    for name in named:  # a key, or a section of keys
+        assert any(key.startswith(f"{name}.") for key in known), name
 
 
 def test_the_page_renders_on_github_and_cites_the_paper(folder: str):

@@ -1,9 +1,7 @@
 """What the manual shows can be imported and called as shown: see docs/compatibility.md.
 
-Everything is read from the pages, and nothing is run but imports and --help. The tests that run the
-commands and code blocks are named in test_readme.py and test_snippets.py; only they notice a wrong
-value, or a wrong key inside a config's section. test_method_pages.py checks the names that the
-method pages link to their files.
+Everything is read from the pages, and nothing is run but imports and --help. Only the tests that
+run the commands and code blocks notice a wrong value, or a wrong key inside a config's section.
 """
 
 import ast
@@ -173,6 +171,6 @@ def test_each_kind_is_found_in_the_manual():
         for name in ("train.py", "infer.py", "eval.py", "tools/data.py"):
             assert any(text.startswith(f"{system}/{name} ") for text in commands())
     called = {name for snippet in snippets() for name, _ in calls_in(snippet)}
-    assert {"moge.loss.total_loss", "common.config.read"} <= called
+    assert {"moge.loss.total_loss", "common.images.read_image"} <= called
     assert unknown_words("lbm/train.py", ["--lr", "1", "--no_such", "key=1"]) == {"no_such", "key"}
     assert unknown_words("lbm/tools/data.py", ["check", "--all", "--val"]) == {"val"}

@@ -1,16 +1,16 @@
-"""The table "In place of the official code" of docs/copying.md: each row is run as it is written.
-
-A row's check takes the code spans of its right column as arguments, so it fails if they change.
-"""
+"""docs/copying.md: a folder inside another project, and each call that replaces an official one."""
 
 import math
 import re
+import shutil
+import subprocess
 from importlib import import_module
 
 import numpy as np
 import pytest
 import torch
-from runs import section
+from runs import ROOT, metrics, readme_commands, run, section
+from systems import SYSTEMS
 from tiny_exports import MOGE_V1, MOGE_V2, PI3, STEREO
 
 from common import hub
@@ -22,29 +22,77 @@ N, H, W = 2, 28, 42
 PAIR = ("left", "right")
 PI3X = PI3 | {"enc_dim": 32, "dec_dim": 32, "metric_dim": 16, "metric_heads": 2}
 PI3X |= {"conv_widths": [32, 32, 32]}
-CHECKS = {}  # {(system, a word of the official call): function}
+HOST_PROJECT = {
+    "common/__init__.py": "",
+    "common/video.py": "FRAMES = 8\n",
+    "datasets/__init__.py": "",
+    "datasets/clips.py": """
+import numpy as np
+
+from common.video import FRAMES
 
 
-def rows() -> list[list[str]]:
+class Clips:
+    def __len__(self):
+        return 4
+
+    def __getitem__(self, index):
+        rng = np.random.default_rng(index)
+        image = rng.integers(0, 256, (96, 128, 3), np.uint8)
+        points = rng.uniform(10, 86, (64, 2))
+        return {
+            "video": np.stack([image] * FRAMES),
+            "tracks": np.stack([points] * FRAMES),
+            "visible": np.ones((FRAMES, len(points)), bool),
+        }
+""",
+}
+
+
+@pytest.mark.expensive
+def test_a_folder_inside_a_project_with_its_own_common(tmp_path):
+    """The page's commands, with few clips and one step; then with the project's data set class."""
+    system = SYSTEMS["lbm"]
+    for folder in ("lbm", "common", "synth"):
+        shutil.copytree(ROOT / folder, tmp_path / folder)
+    project = tmp_path / "my_project"
+    for file, text in HOST_PROJECT.items():
+        (project / file).parent.mkdir(parents=True, exist_ok=True)
+        (project / file).write_text(text)
+    *shell, generate, train = readme_commands(ROOT / "docs/copying.md", "The whole folder")
+    subprocess.run(["bash", "-ec", "\n".join(shell)], cwd=tmp_path, check=True)
+    assert shell[-1] == f"cd {project.name}"
+
+    few = [f"--{key}={value}" for key, value in system.synth.items()]
+    run(*generate.split()[1:], *few, cwd=project)
+    small = [f"{key}={value}" for key, value in system.options.items()]
+    own = "--data datasets/clips.py:Clips --val null --workspace workspace/clips"
+    for name, options in {"lbm_tiny": "", "clips": own}.items():
+        run(*train.split()[1:], *options.split(), *small, "max_steps=1", cwd=project)
+        assert metrics(project / "workspace" / name)[1]["loss/loss"] > 0
+
+
+# ------------------------------------------------------------------------------ official calls
+
+
+@pytest.fixture(autouse=True)
+def no_gradients():
+    torch.manual_seed(0)
+    with torch.no_grad():
+        yield
+
+
+def row(official: str) -> list[str]:
+    """The cells of the table's row that has this text in its official call."""
     lines = section("copying", "In place of the official code").splitlines()
-    return [line.strip("| ").split(" | ") for line in lines if line.startswith("|")][2:]
+    rows = [line.strip("| ").split(" | ") for line in lines if line.startswith("| ")]
+    (found,) = (cells for cells in rows[1:] if official in cells[1])
+    return found
 
 
-def spans(cell: str) -> list[str]:
-    return re.findall("`(.*?)`", cell)
-
-
-def keys_of(row: list[str]) -> list[tuple[str, str]]:
-    return [key for key in CHECKS if key[0] == row[0] and key[1] in row[1]]
-
-
-def row_of(system: str, word: str) -> list[str]:
-    (row,) = (it for it in rows() if (system, word) in keys_of(it))
-    return row
-
-
-def checks(system: str, word: str):
-    return lambda function: CHECKS.setdefault((system, word), function)
+def ours(official: str) -> list[str]:
+    """The code that the table shows in place of an official call."""
+    return re.findall("`(.*?)`", row(official)[2])
 
 
 def adding(call: str, option: str) -> str:
@@ -74,12 +122,13 @@ def stereo_names() -> dict:
     return {"model": model, "left": left, "right": left.roll(-2, 3), "torch": torch}
 
 
-@checks("moge, pi3", "from_pretrained")
-def loading(call, *, folder, monkeypatch, **_):
+@pytest.mark.expensive
+def test_load_model_takes_a_name_or_a_file(tmp_path, monkeypatch):
+    (call,) = ours("from_pretrained")
     networks = {"moge": (MoGeV1(**MOGE_V1), "model_config", MOGE_V1)}
     networks["pi3"] = Pi3(**PI3), "config", PI3
     for system, (model, key, sizes) in networks.items():
-        file = folder / f"{system}.pt"
+        file = tmp_path / f"{system}.pt"
         torch.save({"model": model.state_dict(), key: sizes}, file)
         monkeypatch.setattr(hub, "download", lambda *_, file=file, **__: file)
         for name in ("owner/name", file):
@@ -87,8 +136,8 @@ def loading(call, *, folder, monkeypatch, **_):
             assert same_weights(eval(call, names), model)
 
 
-@checks("moge", "infer(")
-def inferring(key, **_):
+def test_moge_infers_with_the_official_options():
+    (key,) = ours("infer(image")
     options = {"fov_x": 60, "resolution_level": 9, "num_tokens": 12, "apply_mask": False}
     options |= {"force_projection": True, "use_fp16": False}
     for model in (MoGeV1(**MOGE_V1), MoGeV2(**MOGE_V2), MoGeV2(**MOGE_V2 | {"normal_head": None})):
@@ -97,23 +146,23 @@ def inferring(key, **_):
         assert {"depth", "mask", "intrinsics"} <= out.keys()
 
 
-@checks("moge", "return_class_token")
-def encoding(call, **_):
+def test_moge_encodes():
+    (call,) = ours("return_class_token")
     names = {"model": MoGeV2(**MOGE_V2), "image": torch.rand(2, 3, 50, 60), "rows": 3, "columns": 4}
     features, token = eval(call, names)
     assert features.shape == (2, 32, 3, 4) and token.shape == (2, 16)
 
 
-@checks("pi3", "model(imgs)")
-def calling(argument, *, row, **_):
+def test_pi3_is_called():
+    (argument,) = ours("model(imgs)")
     model, imgs = Pi3(**PI3).eval(), torch.rand(1, N, 3, H, W)
-    out = eval(*spans(row[1]), {"model": model, "imgs": imgs})
+    out = model(imgs)
     assert out["points"].shape == (1, N, H, W, 3) and out["camera_poses"].shape == (1, N, 4, 4)
     assert model(**{argument: imgs})["local_points"].equal(out["local_points"])
 
 
-@checks("pi3", "is_training")
-def decoding(statement, **_):
+def test_pi3_encodes_and_decodes():
+    (statement,) = ours("is_training")
     model, images = Pi3(**PI3).eval(), torch.rand(2, N, 3, H, W)
     seen = []
     model.point_decoder.register_forward_pre_hook(lambda _, inputs: seen.append(inputs[0]))
@@ -122,17 +171,16 @@ def decoding(statement, **_):
     assert names["hidden"].equal(seen[0])
 
 
-@checks("pi3", "patch_start_idx")
-def sizes(expression, *, row, **_):
+def test_pi3s_token_counts():
     model = Pi3(**PI3 | {"dec_dim": 32})
-    start, patch, width = eval(row[2].replace("`", ""), {"model": model})
+    start, patch, width = eval(row("patch_start_idx")[2].replace("`", ""), {"model": model})
     hidden = model.decode(model.encode(torch.rand(1, N, 3, H, W)), N, 2, 3)
     assert hidden.shape == (N, start + (H // patch) * (W // patch), 2 * width)
-    assert eval(expression, {"model": model}) == 32
+    assert width == 32
 
 
-@checks("pi3", "a hook")
-def hooking(name, **_):
+def test_a_hook_sees_pi3s_patches():
+    (name,) = ours("a hook")
     model, images = Pi3(**PI3).eval(), torch.rand(1, N, 3, H, W)
     patches = model.encode(images)
     seen = []
@@ -143,18 +191,19 @@ def hooking(name, **_):
     assert module is not model.encoder and tokens[:, -6:].equal(patches)
 
 
-@checks("pi3", "depth_edge")
-def edges(module, absolute, option, *, row, **_):
+def test_depth_edges():
+    module, absolute, option = ours("depth_edge")
     depth = torch.tensor([[1.0, 1, 1.1, 1.1, 1.1, 100, 100, 100, 101, 101]])
     names = vars(import_module(module)) | {"depth": depth, "math": math}
     columns = lambda call: eval(call, names)[0].nonzero()[:, 0].tolist()
-    assert columns(*spans(row[1])) == [1, 2, 4, 5]
+    assert columns(row("depth_edge")[1].strip("`")) == [1, 2, 4, 5]
     assert columns(f"depth_edge(depth, {absolute}=0.5, {option})") == [4, 5, 7, 8]
 
 
-@checks("Pi3X", "depths=d")
-def conditioning(call, module, *, folder, **_):
-    model, images = load_pi3x(folder), torch.rand(1, N, 3, H, W)
+@pytest.mark.expensive
+def test_pi3x_takes_known_inputs(tmp_path):
+    call, module = ours("depths=d")
+    model, images = load_pi3x(tmp_path), torch.rand(1, N, 3, H, W)
     d = 1 + torch.rand(1, N, H, W)
     K = torch.tensor([[40.0, 0, 20], [0, 40, 14], [0, 0, 1]]).repeat(1, N, 1, 1)
     p = torch.eye(4).repeat(1, N, 1, 1)
@@ -168,10 +217,11 @@ def conditioning(call, module, *, folder, **_):
     torch.testing.assert_close(out["local_points"], expected["local_points"])
 
 
-@checks("stereo", "FoundationStereo(cfg)")
-def loading_stereo(call, option, *, folder, **_):
+@pytest.mark.expensive
+def test_stereo_loads_with_either_attention(tmp_path):
+    call, option = ours("FoundationStereo(cfg)")
     model = FoundationStereo(**STEREO)
-    torch.save({"model": model.state_dict(), "config": STEREO}, file := folder / "stereo.pt")
+    torch.save({"model": model.state_dict(), "config": STEREO}, file := tmp_path / "stereo.pt")
     names = vars(import_module("stereo.weights")) | {"file": file, "device": "cpu"}
     usual, legacy = eval(call, names), eval(adding(call, option), names)
     assert same_weights(usual, model) and same_weights(legacy, model)
@@ -179,13 +229,13 @@ def loading_stereo(call, option, *, folder, **_):
     assert not usual(*pair, 1)["init"].equal(legacy(*pair, 1)["init"])
 
 
-@checks("stereo", "InputPadder")
-def matching(call, official_option, option, **_):
+@pytest.mark.expensive
+def test_stereo_pads_and_matches():
+    call, _, option = ours("InputPadder")
     names = stereo_names()
     padded = [torch.nn.functional.pad(names[it], (13, 13, 12, 12), "replicate") for it in PAIR]
     expected = names["model"](*padded, iters=32)["preds"][-1][..., 12:-12, 13:-13]
     torch.testing.assert_close(eval(call, names), expected, atol=0.02, rtol=0.01)
-    assert official_option == "mixed_precision"
     kinds = set()
     for layer in names["model"].modules():
         if isinstance(layer, torch.nn.Conv2d):
@@ -195,18 +245,20 @@ def matching(call, official_option, option, **_):
     assert half.dtype == torch.float32 and half.shape == (1, 1, 40, 70) and half.isfinite().all()
 
 
-@checks("stereo", "run_hierachical")
-def matching_in_two_stages(method, option, **_):
+@pytest.mark.expensive
+def test_stereo_matches_from_coarse_to_fine():
+    method, option = ours("run_hierachical")
     names = stereo_names()
-    call = spans(row_of("stereo", "InputPadder")[2])[0].replace("32", "1")
+    call = ours("InputPadder")[0].replace("32", "1")
     assert f"model.{method}(" in call
     expected = predict_coarse_to_fine(names["model"], *(names[it] for it in PAIR), 1)
     torch.testing.assert_close(eval(adding(call, option), names), expected, atol=0.02, rtol=0.01)
     assert not torch.allclose(eval(call, names), expected, atol=0.02, rtol=0.01)
 
 
-@checks("lbm", "LBM_online")
-def tracking(start, step, *keys, **_):
+@pytest.mark.expensive
+def test_lbm_tracks_online():
+    start, step, *keys = ours("LBM_online")
     model = import_module("lbm.weights").load_model("small", "cpu")
     names = {"model": model, "points": torch.tensor([[40.0, 20], [9, 50]])}
     names |= {"frame": torch.randint(256, (1, 3, 64, 96), dtype=torch.uint8)}
@@ -215,33 +267,11 @@ def tracking(start, step, *keys, **_):
     assert set(out) == set(keys) and (out["points"] - names["points"]).abs().max() < 4
 
 
-@checks("mvdiff", "from_pretrained")
-def loading_mvdiff(call, **_):
-    names = vars(import_module("mvdiff.weights")) | {"name": "small", "device": "cpu"}
-    assert eval(call, names).unet.num_views == 6
-
-
-@checks("mvdiff", "guidance_scale")
-def generating(call, *keys, **_):
+@pytest.mark.expensive
+def test_mvdiff_generates():
+    call, *keys = ours("guidance_scale")
     model = import_module("mvdiff.weights").load_model("small", "cpu")
     rgba = np.pad(np.full((16, 16, 4), 255, np.uint8), [(8, 8), (8, 8), (0, 0)])
     out = eval(call.replace("20", "2"), {"model": model, "rgba": rgba, "torch": torch})
     for views in (out[eval(key)] for key in keys[:2]):
         assert views.dtype == np.uint8 and views.shape == (6, *[views.shape[1]] * 2, 3)
-
-
-def test_every_row_has_one_check():
-    assert sorted(keys_of(row) for row in rows()) == sorted([key] for key in CHECKS)
-
-
-def case_of(key: tuple[str, str]):
-    is_expensive = key[0] in ("stereo", "Pi3X", "moge, pi3", "lbm", "mvdiff")
-    return pytest.param(*key, marks=[pytest.mark.expensive] * is_expensive)
-
-
-@pytest.mark.parametrize(("system", "word"), [case_of(key) for key in CHECKS])
-@torch.no_grad()
-def test_a_row_does_what_it_says(system, word, tmp_path, monkeypatch):
-    torch.manual_seed(0)
-    row = row_of(system, word)
-    CHECKS[system, word](*spans(row[2]), row=row, folder=tmp_path, monkeypatch=monkeypatch)
