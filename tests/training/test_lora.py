@@ -121,7 +121,7 @@ def test_options_that_need_a_frozen_encoder_are_refused_if_it_trains(name, words
 def test_lora_from_plain_weights_and_a_rate_without_parameters(train, tiny, tmp_path):
     torch.save({"model": checkpoint(tiny.first("moge"), 1)["model"]}, tmp_path / "plain.pt")
     words = ["lora=2", f"checkpoint={tmp_path}/plain.pt", "encoder_lr=0.001"]
-    assert "--lr " in train("moge", *words, "lr=0.01", code=2).splitlines()[-1]
+    assert "lr has no effect" in train("moge", *words, "lr=0.01", code=2)
     train("moge", *words)
     assert all(".lora_" in name for name in trained(tmp_path / "run"))
 
