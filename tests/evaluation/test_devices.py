@@ -34,6 +34,7 @@ def test_a_benchmark_runs_on_the_pretended_gpu(system, tmp_path, tmp_path_factor
     start.write_text(WITH_RANDOM_VGG)
     words = eval_command(tmp_path_factory, system, *BENCHMARKS[system], "--out", out)
     words += ["--lpips", "--limit", 1, "--steps", 1] * (system == "mvdiff")
+    words += ["--benchmark", "ibims-1"] * (system == "moge")  # it also scores segments
     screen = runs.run(start, *words, gpu="h100")
     scores, *_ = json.loads(out.read_text())["benchmark"]["scores"].values()
     assert scores and np.isfinite(list(scores.values())).all() and "Without CUDA" not in screen
