@@ -110,6 +110,11 @@ def test_a_published_backbone_goes_into_lbm(fetch):
 # ------------------------------------------------------------- another encoder, with random weights
 
 COMMANDS = re.findall(r"^python \w+/train.py .*", section("fine-tuning", "Another encoder"), re.M)
+# The manual shows each system with one kind of encoder. These have the other kind
+CROSSED = [
+    COMMANDS[0].replace("facebook/dinov2-base", "timm/vit_small_patch16_dinov3"),
+    COMMANDS[1].replace("timm/vit_small_patch16_dinov3", "facebook/dinov2-base"),
+]
 SHORT = {"max_steps": 1, "workers": 0, "save_every": 1}
 DINOV3 = "vit_small_patch16_dinov3"
 
@@ -142,7 +147,7 @@ def small_dinov3(monkeypatch):
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("command", one_of(COMMANDS, COMMANDS[0], COMMANDS[-1]))
+@pytest.mark.parametrize("command", one_of(COMMANDS + CROSSED, *COMMANDS))
 def test_a_run_resumes_infers_and_evaluates(
     command, small_dinov3, tmp_path, tmp_path_factory, monkeypatch
 ):

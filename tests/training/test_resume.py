@@ -184,7 +184,7 @@ def words(name, tmp_path, tmp_path_factory):
 
 NULL = {
     "lbm": ["backbone_lr"],
-    "pi3": "clip_loss ckpt_interval val.samples.co3d model.num_dec_blk_not_to_checkpoint".split(),
+    "pi3": "clip_loss ckpt_interval val.samples.co3d".split(),
     "mvdiff": "steps warmup_steps val.objects loss.snr_gamma noise.offset".split(),
 }
 
@@ -206,6 +206,13 @@ def test_every_trainer_takes_null_and_refuses_other_options(name, words, tmp_pat
     assert "has finished at step 1" in runs.script(*words(given, rate), code=2)
     other = runs.script(*words(given, {"init": "small", "max_steps": 2}), code=2)
     assert "--init" in other
+
+
+@pytest.mark.expensive
+@pytest.mark.parametrize("name", ["pi3"])
+def test_pi3_takes_null_for_the_blocks_that_keep_their_activations(name, words, tmp_path):
+    runs.script(*words({"model.num_dec_blk_not_to_checkpoint": "null"}))
+    assert steps_in(tmp_path / "run")[-1] == 1
 
 
 @pytest.mark.expensive
