@@ -12,7 +12,7 @@ from pathlib import Path
 
 from make import HERE, hide_paths, run
 
-sys.path[:0] = [str(HERE.parents[1]), str(HERE.parent / "support"), str(HERE.parent / "data")]
+sys.path[:0] = [str(HERE.parents[1]), str(HERE.parent / "support")]
 from changing_sources import SYSTEMS
 
 

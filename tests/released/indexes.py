@@ -81,7 +81,7 @@ def write_indexes(home: Path) -> None:
 
 
 def main(checkout: str, version: str) -> None:
-    sys.path[:0] = map(str, (HERE.parents[1], HERE.parent / "support", HERE.parent / "data"))
+    sys.path[:0] = map(str, (HERE.parents[1], HERE.parent / "support"))
     from make import run, write_archive
 
     layouts = [layout for layout in LAYOUTS if layout not in NEWER.get(version, ())]

@@ -1,12 +1,19 @@
 """What a resumed run of an earlier version keeps, where the stored runs do not use the option."""
 
+import shutil
 from importlib import import_module
 
 import pytest
+import runs
 import torch
+from runs import ROOT
+from stored_runs import HERE, check_third_step, stored_run
+from systems import NAMES
 from torch import nn
 
-from common import config, migrate, optim, resume
+from common import checkpoint, config, migrate, optim, resume
+from common.checkpoint import steps_in
+from moge import options as moge
 
 
 @pytest.fixture
@@ -82,3 +89,58 @@ def test_a_run_that_went_back_by_a_file_remembers_the_step(tmp_path):
     record = {"checkpoint": "run/checkpoint/00000002.pt", "went_back_to": 2}
     saved = {"step": 4, "about": {"format": 11}, "optimizer": {}, "record": record}
     assert migrate.upgrade(saved, tmp_path / "checkpoint", cfg)["run"]["checkpoint"] == "2"
+
+
+@pytest.mark.expensive
+@pytest.mark.parametrize("version", ["8b84466", "f27ce82"])
+@pytest.mark.parametrize("part", ["_ema", "_optimizer"])
+def test_a_part_that_is_missing_from_a_released_run_is_found(tmp_path, version, part):
+    stored = ROOT / "tests" / "released" / version / "moge" / "stored.tar.xz"
+    shutil.unpack_archive(stored, tmp_path, filter="data")
+    folder = tmp_path / "run" / "checkpoint"
+    command = moge.parse(["--config", str(folder.with_name("config.yaml"))])
+    command.workspace = str(folder.parent)
+    assert resume.find_start(command, print)[0]["step"] == 2
+    (folder / f"00000002{part}.pt").unlink()
+    said = []
+    with pytest.raises(checkpoint.Damaged) as error:
+        resume.find_start(command, said.append)
+    assert f"00000002{part}.pt" in "".join(said) + str(error.value)
+
+
+@pytest.fixture
+def released(tmp_path):
+    """released(version): the command of moge's stored run, unpacked to tmp_path/home/run."""
+    data = shutil.copytree(HERE / "data", tmp_path / "data")
+    return lambda version: stored_run(version, "moge", data, tmp_path / "home")
+
+
+@pytest.mark.expensive
+@pytest.mark.parametrize("version", ["a23c528", "d2b4151"])
+def test_a_released_run_keeps_its_recipe_when_the_shipped_file_changes(version, released, tmp_path):
+    """It began with the tiny.yaml of its day, whose EMA had no warm-up."""
+    script, _, _, *words = released(version)
+    words = ["--config", str(ROOT / "moge/configs/tiny.yaml"), *words]
+    assert import_module("moge.options").parse(words).ema_warmup
+    runs.script(script, *words, "max_steps=3")
+    check_third_step(tmp_path / "home")
+    assert config.read(tmp_path / "home/run/config.yaml").ema_warmup is False
+
+
+@pytest.mark.expensive
+def test_a_released_run_keeps_its_retention(released, tmp_path):
+    words = released("d2b4151")
+    stored = tmp_path / "home/run/config.yaml"
+    stored.write_text(stored.read_text().replace("keep_last: 3", "keep_last: 0"))
+    runs.script(*words, "save_every=1", "max_steps=5")
+    assert steps_in(stored.parent / "checkpoint") == [2, 3, 4, 5]
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_a_users_copy_of_a_released_own_yaml_keeps_its_values(name):
+    path = HERE / "a23c528" / name / "own.yaml"
+    cfg = import_module(f"{name}.options").parse(["--config", str(path), "--init", "small"])
+    stated = config.read(path)
+    stated |= stated.get("small") or {}
+    keys = stated.keys() & {"steps", "batch_size", "accumulation", "validate_every", "patience"}
+    assert keys and {key: cfg[key] for key in keys} == {key: stated[key] for key in keys}
