@@ -18,7 +18,7 @@ from lbm_clips import FRAMES, Intruder, content, save, smooth
 from lbm_clips import two as two
 from PIL import Image
 
-from common.files import storage
+from common.files import index, storage
 from common.files.disk import write_bytes
 from common.files.images import read_image
 from lbm import readers
@@ -167,6 +167,7 @@ def test_a_bad_tapvid_file_is_named_and_runs_no_code(tmp_path):
 @pytest.mark.parametrize("limit", [None, 0, 5, 1000])
 @pytest.mark.parametrize("files", [4, 12])
 def test_a_rank_reads_only_the_pickles_of_its_videos(files, limit, tmp_path, monkeypatch):
+    monkeypatch.setattr(index, "SLOW", 0)  # so that the list is stored, as that of a large set is
     video = {"video": np.zeros((1, 4, 4, 3), np.uint8), "points": np.zeros((1, 1, 2))}
     video |= {"occluded": np.zeros((1, 1), bool)}
     for number in range(files):

@@ -38,7 +38,7 @@ def trained(tmp_path_factory):
 
 @repetition
 def test_the_official_flags_train_validate_and_evaluate_on_two_ranks(clips, trained, tmp_path):
-    assert "batch size 1 x 2 processes" in log_of(trained)
+    assert "each of 2 samples" in log_of(trained)
     assert "attention kernel: torch" in log_of(trained)
     assert (trained / "checkpoint" / "best.pt").exists()
     logged = metrics(trained)[2]
