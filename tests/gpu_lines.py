@@ -1,7 +1,7 @@
 """List the statements for a GPU that no test has executed, from the data of `coverage`.
 
     export COVERAGE_PROCESS_START=$PWD/pyproject.toml
-    python -m pytest tests/gpu/test_gpu.py && python -m pytest -m "not slow"
+    python -m pytest tests/gpu && python -m pytest -m "not slow"
     coverage combine && python tests/gpu_lines.py
 
 A statement is for a GPU if it mentions one, if a condition that mentions one leads to it, or if it

@@ -1,12 +1,9 @@
-"""Inductor's CUDA code: its count, and that its kernels compile for an H100."""
+"""bench/generated.py: the count of Inductor's CUDA code."""
 
 import json
 
 import pytest
 from runs import run
-from test_bench import TINY, steps
-
-pytestmark = pytest.mark.slow
 
 PROGRAM = """
 import json, sys
@@ -35,25 +32,10 @@ print(json.dumps(found))
 """
 
 
+@pytest.mark.slow
 def test_the_count_of_a_layer_is_that_by_hand(tmp_path):
     """Each way has one product, and four or three element-wise operators that fuse into one."""
     (tmp_path / "layer.py").write_text(PROGRAM)
     found = json.loads(run(tmp_path / "layer.py", timeout=600).splitlines()[-1])
     flops = 2 * (2 * 64 * 32 * 16)
     assert found == {"eager": [9, flops], "compiled": [4, flops], "code": [1, 1, 2]}
-
-
-@pytest.mark.timeout(1800)
-@pytest.mark.parametrize("recipe", TINY)
-def test_every_generated_kernel_compiles_for_sm_90(recipe, tmp_path):
-    """Of the forward and the backward pass. Compiling adds no wait and saves launches."""
-    options = [recipe, *TINY[recipe][0].split()]
-    if recipe == "stereo":  # one iteration saves less than the conversion of the weights costs
-        options.append("train_iters=3")
-    words = [*options, "compile=false", *options, "compile=true", "--cubins"]
-    eager, compiled = steps(tmp_path, *words, timeout=1700)
-    assert compiled["graphs"] >= compiled["backward_graphs"] > 0
-    assert compiled["cubins"] > 10
-    assert compiled["kernels"] < eager["kernels"]
-    assert compiled["wait_count"] == eager["wait_count"]
-    print(recipe, {key: value for key, value in compiled.items() if key != "waits"})

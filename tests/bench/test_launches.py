@@ -1,8 +1,7 @@
-"""The grids of kernels on the imagined GPU, CUDA's limits, and the estimate that uses them."""
+"""bench/launches.py and estimate.py: the grids of kernels, their time, and CUDA's limits."""
 
 import pytest
 from imagined_runs import in_one_process, program
-from runs import ROOT, run
 
 from bench.imagined_gpu import GPUS
 
@@ -61,56 +60,3 @@ def test_inference_on_24_megapixels_stays_within_the_limits_of_cuda(name):
     for network, found in program(name)[name].items():
         assert "error" not in found, f"{network}: {found['error']}"
         assert len(found["blocks"]) > 100
-
-
-# ------------------------------------------------------------------------------ make gpu
-
-# The parts of `make gpu` with tiny networks. The pretended GPU has no fused attention, so this
-# notes whether cuDNN's is PyTorch's first choice and takes the call, and computes the plain one.
-TIMED = """
-import sys
-from functools import partial
-import torch
-import torch.nn.functional as F
-from torch.nn.attention import SDPBackend, sdpa_kernel
-from bench import bench, gpu, recipes
-
-recipe = sys.argv[1]
-system = recipes.RECIPES[recipe].system
-chosen, attend = set(), F.scaled_dot_product_attention
-
-def attention(*args):
-    is_first = SDPBackend(torch._C._get_sdp_priority_order()[0]) == SDPBackend.CUDNN_ATTENTION
-    call = torch.backends.cuda.SDPAParams(*args, None, 0.0, False, False)
-    chosen.add(is_first and torch.backends.cuda.can_use_cudnn_attention(call))
-    with sdpa_kernel(SDPBackend.MATH):
-        return attend(*args)
-
-def python(*words):
-    sys.argv = list(words)
-    bench.main()
-
-F.scaled_dot_product_attention, gpu.python = attention, python
-bench._has_real_gpu = lambda: True
-bench.recipe_words = lambda name: ["--config", f"{system}/configs/tiny.yaml", "amp=bf16"]
-gpu.SMALL[recipe] = "batch_size=2 data.resolution=[28,28] model.dec_depth=2"
-if system == "mvdiff":
-    gpu.SMALL[recipe] = "batch_size=1 data.resolution=16 model.num_views=2"
-    gpu.SMALL[recipe] += " model.block_out_channels=[64,64] model.layers_per_block=1"
-    recipes.AutoencoderKL = partial(recipes.AutoencoderKL, 3, 3, 4, [32] * 4, 1)
-    recipes.CLIPVision = partial(recipes.CLIPVision, 32, 32, 1, 2, patch_size=112)
-parts = gpu.all_parts("imagined-h100", 1, small=True)
-for name in (f"step {recipe}, cuDNN attention", f"step {recipe}"):
-    chosen.clear()
-    result = parts[name]()
-    assert result["figures"]["step_s"] > 0
-    print(f"{name}: {any(chosen)}")
-"""
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("recipe", ["pi3-lowres", "mvdiff-image"])
-def test_make_gpu_times_a_step_with_and_without_cudnn_attention(recipe, tmp_path):
-    (tmp_path / "timed.py").write_text(TIMED)
-    output = run(tmp_path / "timed.py", recipe, gpu="h100", PYTHONPATH=str(ROOT))
-    assert f"step {recipe}, cuDNN attention: True" in output and f"step {recipe}: False" in output

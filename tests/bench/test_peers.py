@@ -1,9 +1,11 @@
-"""Comparisons with other packages, here with networks of our own on both sides."""
+"""bench/peers.py: comparisons with other packages, mostly with our own network on both sides."""
 
+import json
 import sys
 
 import pytest
 import torch
+from runs import run
 from torch import nn
 
 from bench import peers
@@ -45,3 +47,10 @@ def test_a_missing_package_is_named(monkeypatch, capsys):
     monkeypatch.setattr(sys, "argv", ["peers.py", "unet"])
     peers.main()
     assert "| unet | diffusers is not installed: see --help |" in capsys.readouterr().out
+
+
+@pytest.mark.slow
+def test_the_command(tmp_path):
+    pytest.importorskip("transformers", minversion="5")
+    run("bench/peers.py", "deform", "--rounds", 1, "--out", tmp_path / "peers.json")
+    assert json.loads((tmp_path / "peers.json").read_text())["peers"]["deform"]["step_ratio"][0] > 0

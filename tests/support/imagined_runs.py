@@ -11,14 +11,14 @@ from bench.imagined_gpu import runtime_environment
 
 
 def program(*names: str) -> dict:
-    command = [sys.executable, "tests/bench/imagined_programs.py", *names]
+    command = [sys.executable, "tests/support/imagined_programs.py", *names]
     env = os.environ | runtime_environment() | {"PYTHONPATH": str(ROOT)}
     output = subprocess.check_output(command, cwd=ROOT, env=env)
     return json.loads(output.splitlines()[-1])
 
 
 def in_one_process(tmp_path_factory) -> dict:
-    """The results for this file and for the tests of memory, which share the slow start."""
+    """The results of the programs that several test files need, which share the slow start."""
     names = "operators", "memory", "stereo_inference"
     make = lambda file: file.write_text(json.dumps(program(*names)))
     return json.loads(once(tmp_path_factory, "imagined_programs", make).read_text())

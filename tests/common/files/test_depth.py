@@ -18,9 +18,9 @@ from PIL import Image
 from stereo_trees import SPRING, put
 
 from common.files import storage
-from common.files.depth import decode_floats, fit_depth, list_depths, read_depth, read_exr
-from common.files.depth import write_ply
-from common.files.images import write_png16
+from common.files.depth import decode_floats, encode_fsd, fit_depth, list_depths, read_depth
+from common.files.depth import read_exr, write_depth, write_ply
+from common.files.images import read_png16, write_png16
 
 METRES = np.float32([[0, 1.5, 2.25], [3, 0, 60]])
 UNKNOWN = METRES == 0
@@ -289,3 +289,18 @@ def test_ply_reads_back(tmp_path):
         assert "normals" not in extra or (read("nx", "ny", "nz") == normals).all()
     write_ply(tmp_path / "none.ply", np.zeros((0, 3)), np.zeros((0, 3), np.uint8))
     assert b"element vertex 0" in (tmp_path / "none.ply").read_bytes()
+
+
+def test_fsd_rounds_and_clips_disparities():
+    d = [0.0, 0.0004, 0.0005, 1.0, 65.025, 123.4567, 16581.374, 99999.0, np.inf, np.nan, -3.0]
+    code = encode_fsd(np.array([d])).astype(np.int64)
+    value = (code[..., 0] * 65025 + code[..., 1] * 255 + code[..., 2]) / 1000
+    expected = [0, 0, 0.001, 1.0, 65.025, 123.457, 16581.374, 16581.374, 0, 0, 0]
+    np.testing.assert_allclose(value, [expected])
+    assert code.max() <= 254
+
+
+def test_a_png_without_finite_depth_has_a_range(tmp_path):
+    write_depth(tmp_path / "depth.png", np.array([[np.nan, np.inf]], np.float32))
+    code, text = read_png16(tmp_path / "depth.png")
+    assert code.tolist() == [[0, 65535]] and (text["near"], text["far"]) == ("1.0", "1.1")

@@ -1,26 +1,30 @@
 """What the networks do differently on a GPU gives the results of their plain code.
 
-The checks are in gpu_branches.py, and run on the pretended GPU.
+The checks are in support/gpu_branches.py, and run on the pretended GPU.
 """
 
 import pytest
+import torch
+from repetitions import long_only
 from runs import run
+from torch.testing import assert_close
 
-pytestmark = pytest.mark.expensive
+from stereo.nets.layers import Residual3d
 
-slow = pytest.mark.slow
 NETWORKS = ("moge_v1", "moge_v2", "pi3_block", "pi3x_head", "unet", "autoencoder")
 
 
 def program(*words: str) -> None:
-    print(run("tests/gpu/gpu_branches.py", *words, gpu="h100"))
+    print(run("tests/support/gpu_branches.py", *words, gpu="h100"))
 
 
-@pytest.mark.parametrize("name", [*NETWORKS, pytest.param("stereo", marks=slow)])
+@pytest.mark.expensive
+@pytest.mark.parametrize("name", [*NETWORKS, *long_only("stereo")])
 def test_outputs_and_gradients_are_those_of_the_plain_branch(name):
     program("equals_the_plain_branch", name, "float32", "bfloat16", "float16")
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     "check",
     [
@@ -29,6 +33,7 @@ def test_outputs_and_gradients_are_those_of_the_plain_branch(name):
         "gets_the_fast_kernels",
         "group_norm_is_pytorchs",
         "volume_norm_is_pytorchs",
+        "norms_have_forward_derivatives_and_traces",
         "small_parts_are_as_on_a_cpu",
         "attention_stays_within_the_grid",
         "large_factors_are_resized_on_the_cpu",
@@ -36,3 +41,11 @@ def test_outputs_and_gradients_are_those_of_the_plain_branch(name):
 )
 def test_on_the_gpu(check):
     program(check)
+
+
+def test_a_block_from_torch_fx_still_follows_its_mode():
+    block, x = Residual3d(4), torch.randn(2, 4, 3, 3, 3)
+    traced = torch.fx.symbolic_trace(block)
+    traced(x)
+    assert block.bn1.num_batches_tracked == 1
+    assert_close(traced.eval()(x), block.eval()(x))

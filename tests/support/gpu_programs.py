@@ -1,9 +1,10 @@
-"""The parts of test_gpu.py that run inside a process with the pretended GPU.
+"""Checks that tests/gpu runs inside a process with the pretended GPU.
 
-python tests/pretended_gpu.py tests/gpu/gpu_programs.py FUNCTION ARGUMENTS
+python tests/pretended_gpu.py tests/support/gpu_programs.py FUNCTION ARGUMENTS
 """
 
 import copy
+import os
 import sys
 from functools import partial
 from importlib import import_module
@@ -56,10 +57,8 @@ def has_its_own_autocast_and_generator(has_bf16: str) -> None:
     assert first.equal(torch.rand(4, device="cuda")) and on_cpu.equal(torch.get_rng_state())
 
 
-def computes_what_a_cpu_does(norm: str = "torch") -> None:
-    """By the kernels that are written out in cpu_kernels.py. Needs two ranks, which get batches
-    of two sizes. norm: torch for its SyncBatchNorm, or stereo for ours.
-    """
+def shares_batch_norms() -> None:
+    """Needs two ranks, which get batches of two sizes."""
     torch.distributed.init_process_group("gloo")
     torch.manual_seed(0)
     x = torch.randn(5, 3, 2, 4)
@@ -67,8 +66,7 @@ def computes_what_a_cpu_does(norm: str = "torch") -> None:
     whole = nn.Sequential(nn.BatchNorm2d(3), nn.RMSNorm(4, eps=1e-3))
     for parameter in whole.parameters():
         nn.init.normal_(parameter)
-    share = share_batch_norms if norm == "stereo" else nn.SyncBatchNorm.convert_sync_batchnorm
-    shared = share(copy.deepcopy(whole).cuda())
+    shared = share_batch_norms(copy.deepcopy(whole).cuda())
     mine = slice(torch.distributed.get_rank(), None, 2)
     part = x[mine].cuda().requires_grad_()
     expected = whole(x.requires_grad_())
@@ -84,6 +82,22 @@ def computes_what_a_cpu_does(norm: str = "torch") -> None:
         same(ours.grad, theirs.grad)
     same(shared.eval()(part), whole.eval()(x)[mine])
     torch.distributed.destroy_process_group()
+
+
+def sets_the_backend() -> None:
+    """Prints the log's line for `allow_tf32` at its default, off and on."""
+    from common import dist
+    from pi3.train import parse
+
+    os.environ.pop("CUBLAS_WORKSPACE_CONFIG", None)
+    device = dist.start()
+    assert not torch.backends.cuda.matmul.allow_tf32 and not torch.backends.cudnn.allow_tf32
+    for words in ([], ["allow_tf32=false"], ["allow_tf32=true"]):
+        print(dist.set_backend(parse(words), device))
+    assert "CUBLAS_WORKSPACE_CONFIG" not in os.environ
+    dist.set_backend(parse(["amp=off", "deterministic=true"]), device)
+    assert not torch.backends.cuda.matmul.allow_tf32 and not torch.backends.cudnn.allow_tf32
+    assert os.environ["CUBLAS_WORKSPACE_CONFIG"] == ":4096:8"
 
 
 def small_image(name: str) -> np.ndarray:

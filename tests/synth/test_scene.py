@@ -1,22 +1,13 @@
 """The ray-caster against itself and brute force: the tests of every system lean on its truth."""
 
-import time as clock
 from itertools import product
 
 import numpy as np
 import pytest
 
 from synth import shapes
-from synth.scene import (
-    cast,
-    pixel_centres,
-    posed_parts,
-    render,
-    sample_points,
-    tracks,
-    turn,
-    visible,
-)
+from synth.scene import cast, pixel_centres, posed_parts, render, sample_points, tracks, turn
+from synth.scene import visible
 from synth.world import make_camera, make_clip, random_parts, rng_of
 
 SIZE = (72, 96)
@@ -282,15 +273,3 @@ def test_same_scene_at_two_resolutions():
         error = np.abs(np.roll(a["rgb"].astype(float), shift, (0, 1)) - mean)
         shifts[shift] = error[4:-4, 4:-4].mean()
     assert min(shifts, key=shifts.get) == (0, 0) and shifts[0, 0] < 6
-
-
-@pytest.mark.expensive
-def test_speed(clips, capsys):
-    """Printed, not asserted: frames per second of one core at 128x160."""
-    scene, cameras, times = make_clip(0, 0, (128, 160), 4)
-    start = clock.process_time()
-    for camera, moment in zip(cameras, times, strict=True):
-        render(scene, camera, moment)
-    rate = 4 / (clock.process_time() - start)
-    with capsys.disabled():
-        print(f"\nray-caster: {rate:.1f} frames/s per core at 128x160")

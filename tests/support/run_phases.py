@@ -1,7 +1,7 @@
 """Peak GPU memory of each phase of a run, in GB, counted on the imagined GPU.
 
-python tests/bench/run_phases.py [NAME ...]      default: all, which takes about 20 minutes
-python tests/bench/run_phases.py --small [NAME ...]        the recipes with small networks
+python tests/support/run_phases.py [NAME ...]      default: all, which takes about 20 minutes
+python tests/support/run_phases.py --small [NAME ...]        the recipes with small networks
 
 A name is a recipe of bench/recipes.py, pi3-x, or one of OWN with or without "-lora". "step" is
 bench/plan.py's count. The other phases follow it, and include all that it leaves there: "kept".

@@ -152,7 +152,7 @@ def test_a_place_is_plain_data_with_a_view(make):
 
 @pytest.mark.expensive
 def test_every_kind_of_room_can_be_furnished():
-    """No piece of furniture or small thing fails, whatever the dice say."""
+    """No piece of furniture or small thing fails, whatever is drawn."""
     rng = np.random.default_rng(0)
     for kind in KINDS.values():
         for make, least, most in kind.pieces:

@@ -1,6 +1,6 @@
 """The gradient of each loss term in 16 bits against float32, on the first batch of a training.
 
-python tests/pretended_gpu.py tests/gpu/precision.py SYSTEM OPTIONS OF ITS train.py
+python tests/pretended_gpu.py tests/support/gpu_gradients.py SYSTEM OPTIONS OF ITS train.py
 
 The last line is JSON: {precision: {term: [cosine, ratio of the norms]}}.
 """

@@ -1,12 +1,15 @@
-"""The verdicts and exit codes of `make gpu`, mostly with stand-ins for the trainings."""
+"""bench/gpu.py: the verdicts and exit codes of `make gpu`, mostly with stand-ins for trainings."""
 
 import json
 import math
 import re
 import signal
+import subprocess
 import sys
 import time
+from contextlib import suppress
 from importlib import import_module
+from pathlib import Path
 from types import SimpleNamespace
 
 import numpy as np
@@ -31,11 +34,6 @@ NO_MEMORY = {
     "allocator": "torch.OutOfMemoryError: CUDA out of memory. Tried to allocate 2.00 GiB.",
     "driver": f"torch.AcceleratorError: CUDA error: out of memory{HINTS}",
     "cublas": "RuntimeError: CUDA error: CUBLAS_STATUS_ALLOC_FAILED when calling `cublasCreate`",
-}
-CRASHES = {
-    "bug": "KeyError: 'depth'",
-    "host memory": "RuntimeError: DefaultCPUAllocator: can't allocate memory",
-    "after a caught lack": f"{NO_MEMORY['allocator']}\n{TRACEBACK}KeyError: 'depth'",
 }
 PARTS = ["step lbm", "train lbm"]
 LEARNS = """
@@ -112,30 +110,25 @@ def test_the_trainings_run_one_at_a_time(make_gpu, parts):
     assert re.search(r"roughly \d+ min", result.screen.splitlines()[0])
 
 
+BUG = "KeyError: 'depth'"
+NO_HOST_MEMORY = "RuntimeError: DefaultCPUAllocator: can't allocate memory"
+ILLEGAL = "torch.AcceleratorError: CUDA error: an illegal memory access was encountered"
+KILLED = "import os; print('lbm ...', flush=True); os.kill(os.getpid(), 9)"
+CRASHES = {  # a program, and the reason in the table
+    "bug": (ending(BUG), BUG),
+    "host memory": (ending(NO_HOST_MEMORY), NO_HOST_MEMORY),
+    "after a caught lack": (ending(f"{NO_MEMORY['allocator']}\n{TRACEBACK}{BUG}"), BUG),
+    "hints below the error": (ending(ILLEGAL + HINTS), ILLEGAL),
+    "killed": (KILLED, "killed by signal 9"),
+}
+
+
 @pytest.mark.parametrize("part", PARTS)
-@pytest.mark.parametrize("kind", CRASHES)
-def test_a_crash_fails_and_the_next_part_runs(make_gpu, part, kind):
-    result = make_gpu(part, "train pi3", program=ending(CRASHES[kind]))
+@pytest.mark.parametrize("program, reason", CRASHES.values(), ids=CRASHES)
+def test_a_crash_fails_and_the_next_part_runs(make_gpu, part, program, reason):
+    result = make_gpu(part, "train pi3", program=program)
     assert result.code == 1 and "1 passed, 1 failed, 0 too large" in result.screen
-    assert result.rows[part].startswith(f"FAILED: {CRASHES[kind].splitlines()[-1]}")
-
-
-@pytest.mark.parametrize("part", PARTS)
-def test_the_table_names_a_cuda_error_and_not_the_hints_below_it(make_gpu, part):
-    error = "torch.AcceleratorError: CUDA error: an illegal memory access was encountered"
-    result = make_gpu(part, program=ending(error + HINTS))
-    assert result.code == 1 and error in result.rows[part]
-
-
-@pytest.mark.parametrize("part", PARTS)
-def test_a_killed_part_fails_with_its_signal(make_gpu, part):
-    program = "import os; print('lbm ...', flush=True); os.kill(os.getpid(), 9)"
-    result = make_gpu(part, program=program)
-    assert result.code == 1 and "signal 9" in result.rows[part]
-
-
-def test_a_training_without_a_step_fails(make_gpu):
-    assert make_gpu("train lbm", losses=[]).code == 1
+    assert result.rows[part].startswith(f"FAILED: {reason}")
 
 
 @pytest.mark.parametrize("rows", [0, 1, 40])
@@ -151,21 +144,21 @@ def test_a_training_that_goes_on_logging_passes(make_gpu):
     assert result.code == 0 and int(result.rows["train lbm"].split()[0]) > len(FALLING)
 
 
-DEAD = {
-    "0 in one row": [0.0],
-    "0 throughout": [0.0] * 40,
-    "0 in the end": [*FALLING, *[0.0] * 20],
-    "0 in most rows": [*FALLING, *[0.0, 0.0, 1.0] * 7],
-    "constant in two rows": [3.5] * 2,
-    "constant throughout": [3.5] * 40,
-    "constant in the end": [*FALLING, *[1.5] * 20],
+NOT_FINITE = [None, math.nan, math.inf, {"loss/loss": 3.0, "loss_max": None}]
+RISING = [np.linspace(2, 39, rows).tolist() for rows in (2, 6, 9, 10, 200)]
+FAILING = {  # {the reason in the table: courses of the loss}
+    "no step": [[]],
+    "loss is 0": [[0.0], [0.0] * 40, [*FALLING, *[0.0] * 20], [*FALLING, *[0.0, 0.0, 1.0] * 7]],
+    "loss is constant": [[3.5] * 2, [3.5] * 40, [*FALLING, *[1.5] * 20]],
+    "not finite by step 21": [[*FALLING[:20], row, *FALLING[20:]] for row in NOT_FINITE],
+    "loss rose": [*RISING, [2.0, 45.0, *np.linspace(2, 39, 60).tolist()]],  # after an early spike
 }
 
 
-@pytest.mark.parametrize("kind", DEAD)
-def test_a_loss_of_0_or_a_constant_one_fails(make_gpu, kind):
-    result = make_gpu("train lbm", losses=DEAD[kind])
-    assert result.code == 1 and f"the loss is {kind.split()[0]}" in result.rows["train lbm"]
+@pytest.mark.parametrize("reason, losses", [(key, it) for key in FAILING for it in FAILING[key]])
+def test_a_training_that_does_not_learn_fails(make_gpu, reason, losses):
+    result = make_gpu("train lbm", losses=losses)
+    assert result.code == 1 and reason in result.rows["train lbm"]
 
 
 LEARNING = {
@@ -188,24 +181,6 @@ def test_a_loss_that_did_not_fall_is_marked_in_its_row_and_in_the_summary(make_g
         summary = re.search(r".*2 passed.*", result.screen)[0]
         assert result.code == 0 and "train lbm" in summary and "train pi3" not in summary
         assert [name for name, row in result.rows.items() if "did not fall" in row] == ["train lbm"]
-
-
-@pytest.mark.parametrize(
-    "row", [None, math.nan, math.inf, {"loss/loss": 3.0, "loss_max": None}], ids=str
-)
-def test_one_loss_that_is_not_finite_fails(make_gpu, row):
-    result = make_gpu("train lbm", losses=[*FALLING[:20], row, *FALLING[20:]])
-    assert result.code == 1 and "not finite by step 21" in result.rows["train lbm"]
-
-
-RISING = {f"{rows} rows": np.linspace(2, 39, rows).tolist() for rows in (2, 6, 9, 10, 200)}
-RISING["after an early spike"] = [2.0, 45.0, *np.linspace(2, 39, 60).tolist()]
-
-
-@pytest.mark.parametrize("kind", RISING)
-def test_a_rising_loss_fails(make_gpu, kind):
-    result = make_gpu("train lbm", losses=RISING[kind])
-    assert result.code == 1 and "the loss rose" in result.rows["train lbm"]
 
 
 @pytest.mark.parametrize("rows", [1, 2, 5, 10, 60])
@@ -232,7 +207,7 @@ def test_a_lack_of_memory_does_not_excuse_the_tests(make_gpu, monkeypatch):
     assert make_gpu("tests").code == 1
 
 
-@pytest.mark.parametrize("error", [CRASHES["bug"], NO_MEMORY["allocator"]])
+@pytest.mark.parametrize("error", [BUG, NO_MEMORY["allocator"]])
 def test_a_rerun_repeats_only_the_training_that_has_not_passed(make_gpu, error):
     make_gpu("train", program=ending(error))
     again = make_gpu("train")
@@ -255,7 +230,7 @@ def test_results_of_other_versions_are_not_shown_as_new(make_gpu, owner, name, t
         assert make_gpu(*PARTS).code == 0
         assert not make_gpu(*PARTS).started
     earlier = (tmp_path / "cpu-small.json").read_text()
-    result = make_gpu("train lbm", program=ending(CRASHES["bug"]))
+    result = make_gpu("train lbm", program=ending(BUG))
     assert result.code == 1 and list(result.rows) == ["train lbm"]
     assert earlier in [file.read_text() for file in tmp_path.iterdir()]
 
@@ -277,7 +252,56 @@ def test_without_pytest_only_the_tests_fail(make_gpu, has_pytest, monkeypatch):
     assert ("3 passed" if has_pytest else "pip install pytest") in result.rows["tests"]
 
 
+def test_a_measured_step_stands_beside_its_plan(monkeypatch):
+    """Whose figures are those of the card at hand, counted before."""
+
+    def python(*words: str) -> str:
+        assert words[:2] == ("bench/bench.py", "lbm")
+        Path(words[-1]).write_text(json.dumps({"rows": [{"step_s": 0.5, "peak_gib": 12.0}]}))
+        return ""
+
+    way = {"memory_gb": [11.0, 19.0], "step_s_on": {"h100": [0.3, 1.4], "h200": [0.25, 1.2]}}
+    plans = {"lbm": {"configured": "false", "checkpointing": {"false": way}}}
+    plans["lbm"]["estimate"] = {"kernels_s": 0.4}
+    monkeypatch.setattr(gpu, "python", python)
+    monkeypatch.setattr(gpu, "read_plans", lambda: plans)
+    result = gpu.step_beside_plan("lbm", "nvidia-h200", small=False)
+    assert result["measured"] == "0.50 s, 12.0 GB"
+    assert result["planned"] == "0.25 to 1.2 s, 11 to 19 GB on h200"
+    row = "| step lbm | 0.50 s, 12.0 GB | 0.40 s of eager kernels on h100 | 0.25 to 1.2 s, "
+    assert row in gpu.table({"step lbm": result | {"minutes": 1}})
+
+
+def test_a_card_is_known_by_its_name_and_memory():
+    names = ("nvidia-a100-pcie-40gb", "nvidia-a100-sxm4-80gb", "nvidia-geforce-rtx-4090", "other")
+    assert [gpu.card_of(name) for name in names] == ["a100-40", "a100-80", "4090", "h100"]
+
+
+def test_a_command_that_takes_too_long_ends_with_its_workers(tmp_path, monkeypatch):
+    script = """
+import subprocess, sys
+worker = subprocess.Popen(["sleep", "60"])
+open(sys.argv[1], "w").write(str(worker.pid))
+worker.wait()
+"""
+    monkeypatch.setattr(gpu, "LIMIT", 0.8)
+    with pytest.raises(subprocess.TimeoutExpired):
+        gpu.python("-c", script, str(tmp_path / "worker"))
+    stat = Path("/proc", (tmp_path / "worker").read_text(), "stat")
+    with suppress(OSError):  # it is gone
+        while " Z " not in stat.read_text():  # nor killed
+            time.sleep(0.01)
+
+
 # ------------------------------------------------------------------------------ the real scripts
+
+
+@pytest.mark.slow
+def test_the_command(tmp_path):
+    output = run("bench/gpu.py", "step pi3-conf", "--small", "--out", tmp_path)
+    assert "1 passed, 0 failed" in output
+    assert output.splitlines()[-1].split(" | ")[1].endswith("GB counted")
+
 
 WITH_FEW_PACKAGES = """
 import sys
@@ -399,3 +423,54 @@ def test_the_published_networks_are_built_without_a_download(
     monkeypatch.setattr(sys, "argv", [*words, "workers=0", *SHALLOW.get(system, "").split()])
     with NoRandomInit(), pytest.raises(Built):
         train.main()
+
+
+# The parts of `make gpu` with tiny networks. The pretended GPU has no fused attention, so this
+# notes whether cuDNN's is PyTorch's first choice and takes the call, and computes the plain one.
+TIMED = """
+import sys
+from functools import partial
+import torch
+import torch.nn.functional as F
+from torch.nn.attention import SDPBackend, sdpa_kernel
+from bench import bench, gpu, recipes
+
+recipe = sys.argv[1]
+system = recipes.RECIPES[recipe].system
+chosen, attend = set(), F.scaled_dot_product_attention
+
+def attention(*args):
+    is_first = SDPBackend(torch._C._get_sdp_priority_order()[0]) == SDPBackend.CUDNN_ATTENTION
+    call = torch.backends.cuda.SDPAParams(*args, None, 0.0, False, False)
+    chosen.add(is_first and torch.backends.cuda.can_use_cudnn_attention(call))
+    with sdpa_kernel(SDPBackend.MATH):
+        return attend(*args)
+
+def python(*words):
+    sys.argv = list(words)
+    bench.main()
+
+F.scaled_dot_product_attention, gpu.python = attention, python
+bench._has_real_gpu = lambda: True
+bench.recipe_words = lambda name: ["--config", f"{system}/configs/tiny.yaml", "amp=bf16"]
+gpu.SMALL[recipe] = "batch_size=2 data.resolution=[28,28] model.dec_depth=2"
+if system == "mvdiff":
+    gpu.SMALL[recipe] = "batch_size=1 data.resolution=16 model.num_views=2"
+    gpu.SMALL[recipe] += " model.block_out_channels=[64,64] model.layers_per_block=1"
+    recipes.AutoencoderKL = partial(recipes.AutoencoderKL, 3, 3, 4, [32] * 4, 1)
+    recipes.CLIPVision = partial(recipes.CLIPVision, 32, 32, 1, 2, patch_size=112)
+parts = gpu.all_parts("imagined-h100", 1, small=True)
+for name in (f"step {recipe}, cuDNN attention", f"step {recipe}"):
+    chosen.clear()
+    result = parts[name]()
+    assert result["figures"]["step_s"] > 0
+    print(f"{name}: {any(chosen)}")
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("recipe", ["pi3-lowres", "mvdiff-image"])
+def test_make_gpu_times_a_step_with_and_without_cudnn_attention(recipe, tmp_path):
+    (tmp_path / "timed.py").write_text(TIMED)
+    output = run(tmp_path / "timed.py", recipe, gpu="h100", PYTHONPATH=str(ROOT))
+    assert f"step {recipe}, cuDNN attention: True" in output and f"step {recipe}: False" in output

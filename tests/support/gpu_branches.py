@@ -1,6 +1,6 @@
-"""The parts of test_gpu_branches.py that run inside a process with the pretended GPU.
+"""Checks of the networks' GPU branches, which run inside a process with the pretended GPU.
 
-python tests/pretended_gpu.py tests/gpu/gpu_branches.py FUNCTION ARGUMENTS
+python tests/pretended_gpu.py tests/support/gpu_branches.py FUNCTION ARGUMENTS
 """
 
 import copy
@@ -15,6 +15,7 @@ import pytest
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
+from torch.autograd import forward_ad
 from torch.testing import assert_close
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
@@ -303,6 +304,25 @@ def volume_norm_is_pytorchs() -> None:
     assert [it.stride(1) for it in calls.inputs("batch_norm_backward_reduce")] == [1]
     with pytest.raises(ValueError, match="expected 5D input"):
         ours(x[0])
+
+
+def norms_have_forward_derivatives_and_traces() -> None:
+    ours, plain = GroupNorm(2, 4).cuda(), nn.GroupNorm(2, 4).cuda()
+    x, of_x = torch.randn(2, 2, 4, 3, 5).cuda()
+    weight, bias, of_weight, of_bias = torch.randn(4, 4).cuda()
+
+    def derivatives(norm):
+        call = lambda x, w, b: torch.func.functional_call(norm, {"weight": w, "bias": b}, x)
+        first = torch.func.jvp(call, (x, weight, bias), (of_x, of_weight, of_bias))
+        with forward_ad.dual_level():
+            dual = forward_ad.unpack_dual(call(forward_ad.make_dual(x, of_x), weight, bias)).tangent
+        slope = torch.func.grad(lambda x: call(x, weight, bias).sin().sum())
+        return first, dual, torch.func.jvp(slope, (x,), (of_x,))
+
+    assert_close(derivatives(ours), derivatives(plain), atol=1e-4, rtol=1e-4)
+    for norm, given in ((ours, x), (VolumeNorm(4).cuda().eval(), x[..., None])):
+        graph = str(torch.jit.trace(norm, given, check_trace=False).graph)
+        assert "_norm(" in graph and "PythonOp" not in graph and "_unsafe_view" not in graph, graph
 
 
 def small_parts_are_as_on_a_cpu() -> None:

@@ -1,6 +1,6 @@
-"""The parts of test_weights_once.py that run inside a process with the pretended GPU.
+"""Compares weights that are stored in 16 bits with float32 weights under autocast.
 
-python tests/pretended_gpu.py tests/gpu/rounded.py FUNCTION ARGUMENTS
+python tests/pretended_gpu.py tests/support/rounded_weights.py FUNCTION ARGUMENTS
 """
 
 import copy
@@ -13,7 +13,7 @@ from pathlib import Path
 from unittest import mock
 
 ROOT = Path(__file__).resolve().parents[2]
-sys.path += [str(ROOT), str(ROOT / "tests" / "support")]
+sys.path.append(str(ROOT))
 
 import numpy as np
 import torch

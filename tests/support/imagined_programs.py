@@ -1,4 +1,4 @@
-"""Programs for the imagined GPU, which print JSON. test_launches.py starts them."""
+"""Programs for the imagined GPU, which print JSON. imagined_runs.py starts them."""
 
 import json
 import sys

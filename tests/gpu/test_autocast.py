@@ -1,6 +1,7 @@
-"""Inference holds its weights once, and the scripts store them in 16 bits with the same results."""
+"""Inference under autocast holds its weights once, and leaves them and the caller's autocast
+as they were.
+"""
 
-import json
 import weakref
 
 import numpy as np
@@ -8,22 +9,17 @@ import pytest
 import torch
 from contract import NETWORKS, Subject
 from repetitions import one_of
-from rounded import infer_in
-from runs import run
-from systems import tiny_data
-from test_gpu import INFER
-from test_laptops import EVALUATION
+from rounded_weights import infer_in
+from runs import ROOT
 from tiny_pi3 import X_SIZES, tiny_x
 from torch import nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from lbm.model import Tracker
+from mvdiff import weights as mvdiff_weights
 from pi3.eval import predict
 from pi3.nets.host import eval_mode
 from pi3.weights import load_model, round_weights
-
-slow = pytest.mark.slow
-DTYPES = {"h100": "torch.bfloat16", "t4": "torch.float16"}
 
 
 class Copies(TorchDispatchMode):
@@ -94,57 +90,19 @@ def test_pi3xs_part_for_conditions_is_rounded_too(tmp_path):
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("card", ["h100", pytest.param("t4", marks=slow)])
-def test_rounded_networks_give_the_same_bits(card):
-    run("tests/gpu/rounded.py", "network_gives_the_same", *NETWORKS, gpu=card)
-
-
-@pytest.mark.expensive
-@pytest.mark.parametrize(
-    "name, card",
-    [("pi3", "h100")]
-    + [pytest.param(name, "h100", marks=slow) for name in ("lbm", "moge")]
-    + [pytest.param(name, "t4", marks=slow) for name in ("stereo", "mvdiff")],
-)
-def test_infer_py_gives_the_same_bits(name, card, tmp_path):
-    words = [*INFER[name].split(), "--checkpoint", "small", "--amp", "on"]
-    program = ["tests/gpu/rounded.py", "script_gives_the_same", f"{name}/infer.py", tmp_path]
-    assert f"stored in {DTYPES[card]}" in run(*program, *words, gpu=card)
-    files = [*tmp_path.glob("plain/**/*.npz"), *tmp_path.glob("plain/**/*.png")]
-    assert files
-    for file in files:
-        other = tmp_path / "rounded" / file.relative_to(tmp_path / "plain")
-        if file.suffix == ".npz":
-            np.testing.assert_equal(dict(np.load(other)), dict(np.load(file)))
-        else:
-            assert other.read_bytes() == file.read_bytes()
-
-
-def scores_in(value: object) -> object:
-    """The content of a file of scores, without what differs between two runs."""
-    if isinstance(value, list):
-        return [scores_in(item) for item in value]
-    if isinstance(value, dict):
-        kept = value.keys() - {"seconds", "fps", "out"}
-        return {key: scores_in(value[key]) for key in kept}
-    return value
-
-
-@slow
-@pytest.mark.parametrize("name", INFER)
-def test_eval_py_gives_the_same_scores(name, tmp_path, tmp_path_factory):
-    below, *options = EVALUATION.get(name, ". --limit 1 --num_tokens 50").split()
-    words = ["--data", tiny_data(tmp_path_factory, name) / below, *options]
-    words += ["--checkpoint", "small", "--amp", "on"]
-    program = ["tests/gpu/rounded.py", "script_gives_the_same", f"{name}/eval.py", tmp_path]
-    assert "stored in torch.bfloat16" in run(*program, *words, gpu="h100")
-    found = json.loads((tmp_path / "rounded" / "scores.json").read_text())
-    expected = json.loads((tmp_path / "plain" / "scores.json").read_text())
-    np.testing.assert_equal(scores_in(found), scores_in(expected))
-
-
-@slow
-def test_the_published_pi3_needs_less_than_2_gib():
-    row = run("bench/infer_memory.py", "pi3").splitlines()[-1]
-    in_python, in_scripts = (float(cell.split()[0]) for cell in row.split("|")[3:5])
-    assert in_scripts < 2 and in_python < 3.7  # the float32 weights take 3.57
+@pytest.mark.parametrize("dtype", [None, torch.bfloat16], ids=str)
+def test_mvdiffs_dtype_applies_to_the_unet_in_place_of_the_callers_autocast(dtype):
+    networks = mvdiff_weights.load_model("small")
+    seen = []
+    for part in (networks.unet, networks.frozen.vae.decoder):
+        part.conv_in.register_forward_hook(lambda _, __, out: seen.append(out.dtype))
+    options = {"steps": 1, "guidance": 1}
+    exact = networks.infer(ROOT / "demo/object.png", **options)
+    assert set(seen) == {torch.float32}
+    seen.clear()
+    with torch.autocast("cpu", torch.float16):
+        views = networks.infer(ROOT / "demo/object.png", **options, dtype=dtype)
+    assert seen[0] == (dtype or torch.float32) and set(seen[1:]) == {torch.float32}
+    for name, image in exact.items():
+        error = np.abs(np.float32(views[name]) - image).mean()
+        assert error < 3 if dtype else error == 0

@@ -1,11 +1,13 @@
-"""Benchmarks and plans count a run's largest step, not its first."""
+"""bench/recipes.py: the step that benchmarks and plans count is a run's largest, not its first."""
 
-import re
+import signal
+from unittest import mock
 
 import pytest
+import torch
 
-from bench import plan
-from bench.recipes import configured_step, read_config, recipe_words
+from bench import plan, recipes
+from bench.recipes import configured_step, read_config
 
 AREAS = "data.image_sizes=null data.area_range=[4096,16384] data.aspect_ratio_range=[1,2]"
 SIZES = "data.image_sizes=[[64,32],[96,96],[128,32]]"
@@ -64,9 +66,18 @@ def test_take_largest_size_sets_the_ranges_of_moge():
     assert cfg.data.area_range == [16384, 16384]
 
 
-@pytest.mark.parametrize("recipe", ["moge-v1", "moge-v2"])
-def test_the_advice_for_moge_lowers_the_tokens(recipe):
-    """Smaller images save little, as the network resizes them to its number of tokens."""
-    advice = re.findall(r"[\w.]+=(?:\[.*?\]|\w+)", plan.SMALLER["moge"])
-    before, after = (read_config("moge", recipe_words(recipe) + it) for it in ([], advice))
-    assert after.model.num_tokens_range[1] <= before.model.num_tokens_range[1] / 2
+def test_the_frozen_networks_of_mvdiff_are_counted_in_the_dtype_of_the_training(monkeypatch):
+    frozen = mock.MagicMock()
+    parts = lambda *_: ({}, {}, {"frozen": frozen})
+    monkeypatch.setitem(recipes.PARTS, "mvdiff", parts)
+    monkeypatch.setattr("mvdiff.train.build_model", lambda *_, **__: torch.nn.Linear(1, 1))
+    monkeypatch.setattr("mvdiff.train.build_optimizer", lambda *_: None)
+    configured_step("mvdiff", read_config("mvdiff", ["amp=bf16"]), "cpu")
+    frozen.cast.assert_called_once_with(torch.bfloat16)
+
+
+def test_a_built_step_can_be_stopped():
+    """The handlers for a training's stop signal are not left behind."""
+    cfg = read_config("lbm", ["--config", "lbm/configs/tiny.yaml"])
+    configured_step("lbm", cfg, "cpu")
+    assert signal.getsignal(signal.SIGTERM) == signal.SIG_DFL

@@ -1,0 +1,51 @@
+"""bench/checkpoint.py, data.py, infer.py and infer_memory.py, each in its smallest form."""
+
+import shutil
+
+import pytest
+from runs import generated, run, script
+
+
+def last_row(output: str) -> list[str]:
+    return [cell.strip() for cell in output.splitlines()[-1].strip("|").split("|")]
+
+
+@pytest.mark.expensive
+def test_checkpoint():
+    output = script("bench/checkpoint.py", "lbm", "--gigabytes", 0.001)
+    assert output.splitlines()[-1].split()[:2] == ["lbm", "0.21"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("words", [["--samples", 2], ["--cores"]], ids=["start", "cores"])
+def test_data(words, tmp_path_factory, tmp_path):
+    if "--cores" not in words and not shutil.which("strace"):
+        pytest.skip("needs strace")
+    options = "--scenes 1 --val_scenes 0 --size 96x128".split()
+    shutil.copytree(generated(tmp_path_factory, "stereo", *options), tmp_path / "stereo_few")
+    row = last_row(run("bench/data.py", "stereo", "--folder", tmp_path, *words))
+    assert row[0] == "stereo" and float(row[-2]) > 0
+    if "--cores" in words:  # a fast processor needs 0.0 cores for such small images
+        samples, step, milliseconds, cores = map(float, row[-4:])
+        expected = samples * milliseconds / 1000 / step
+        assert cores == pytest.approx(expected, rel=0.05, abs=0.06)  # all cells are rounded
+    else:
+        assert float(row[-1]) > 0
+
+
+@pytest.mark.expensive
+def test_infer():
+    lines = run("bench/infer.py", "--items", 2, "--size", 48, 32).splitlines()
+    names = [line.partition(":")[0] for line in lines]
+    assert names == ["lbm", "lbm-no_video", "moge-video", "moge", "stereo"]
+    assert all(line.endswith(" ms each") for line in lines)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("system", ["lbm", "stereo", "moge", "pi3", "mvdiff"])
+def test_infer_memory(system):
+    name, _, *cells = last_row(run("bench/infer_memory.py", system, timeout=800))
+    in_python, in_scripts = (float(cell.split()[0]) for cell in cells)
+    assert name == system and 0 < in_scripts <= in_python
+    if system == "pi3":
+        assert in_scripts < 2 and in_python < 3.7  # the float32 weights take 3.57

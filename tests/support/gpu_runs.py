@@ -1,0 +1,49 @@
+"""Trainings and checks on the pretended GPU.
+
+CI runs each kind of test on one card or for some systems, `make test-long` all the others.
+"""
+
+import math
+
+import pytest
+from pretended_gpu import CARDS
+from runs import metrics, run
+from systems import NAMES, SYSTEMS, tiny_data
+
+PRECISION = {"h100": "bfloat16", "t4": "float16"}
+
+
+def cases(names=NAMES, **in_ci: str):
+    """Parametrize by `name` and `card`. in_ci: each name's card that is not marked slow."""
+    values = []
+    for name in names:
+        for card in CARDS:
+            marks = pytest.mark.expensive if in_ci.get(name) == card else pytest.mark.slow
+            values.append(pytest.param(name, card, marks=marks))
+    return pytest.mark.parametrize("name, card", values)
+
+
+def program(*words, card: str = "h100", **options) -> str:
+    """Runs a function of gpu_programs.py, and returns its output."""
+    return run("tests/support/gpu_programs.py", *words, gpu=card, **options)
+
+
+@pytest.fixture
+def train(tmp_path, tmp_path_factory):
+    """train(name, card, options, ...): two steps of the tiny network in 16 bits, into `workspace`
+    below tmp_path. Returns the output.
+    """
+
+    def train(name: str, card: str, *options: dict, workspace="run", ranks=0, **env: str) -> str:
+        short = {"amp": "on", "max_steps": 2, "workers": 0}
+        short |= {"compile": "off"} if name == "lbm" else {}
+        data = tiny_data(tmp_path_factory, name)
+        words = SYSTEMS[name].words(data, tmp_path / workspace, short, *options)
+        output = run(*words, gpu=card, ranks=ranks, timeout=800, **env)
+        assert "cuda:0" in output and PRECISION[card] in output.replace(",", " ").split()
+        rows = metrics(tmp_path / workspace).values()
+        losses = [row["loss/loss"] for row in rows if "loss/loss" in row]
+        assert losses and all(map(math.isfinite, losses))
+        return output
+
+    return train
