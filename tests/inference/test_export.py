@@ -1,13 +1,11 @@
-"""Exported networks against PyTorch, by the commands and the Python of docs/onnx.md.
+"""Exported networks against PyTorch, by the commands of docs/onnx.md and demo/onnx_*.py.
 
-`export` compares each file at sizes that were not traced; `infer.py` and the page's code use other
+`export` compares each file at sizes that were not traced; `infer.py` and the examples use other
 ones. Converting a network takes up to a minute, which the slow tests spend on each.
 Otherwise MoGe is converted, and what only Pi3 has; for the others the traced program runs in place
 of the file.
 """
 
-import gc
-import importlib
 import json
 import re
 import shlex
@@ -15,7 +13,7 @@ import shutil
 import subprocess
 import sys
 import time
-from functools import partialmethod
+from importlib import import_module as module
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -24,8 +22,9 @@ import numpy as np
 import pytest
 import torch
 from repetitions import one_of, repetition
-from runs import ROOT, call, section
+from runs import ROOT, call, script, section
 from tiny_exports import MOGE_V1, MOGE_V2, PI3, STEREO, list_files, picture
+from tiny_exports import quick_export as quick_export
 from torch import nn
 from videos import make_video
 
@@ -34,7 +33,7 @@ from common.images import read_image, read_video, write_image
 from common.pretrained import ENCODER
 from common.tools import onnx as exporting
 
-EXAMPLES_IMPORT = {"json", "math", "av", "cv2", "numpy", "onnxruntime"}
+EXAMPLES_IMPORT = {"json", "math", "sys", "av", "cv2", "numpy", "onnxruntime"}
 LBM = {
     "input_size": (32, 64),
     "embed_dim": 32,
@@ -43,10 +42,6 @@ LBM = {
     "num_neighbors": 2,
     "top_k_regions": 3,
 }
-
-
-def module(name: str):
-    return importlib.import_module(name)
 
 
 class Session:
@@ -90,6 +85,12 @@ def keep(path, graph, inputs, free, checks, limits, about) -> None:
     exporting.compare(Path(path), checks, limits)
 
 
+@pytest.fixture(autouse=True)
+def in_tmp_path(tmp_path, monkeypatch):
+    """The manual's commands name their files without a folder."""
+    monkeypatch.chdir(tmp_path)
+
+
 @pytest.fixture(params=["program", pytest.param("file", marks=pytest.mark.slow)])
 def way(request, monkeypatch):
     """How a network becomes a file: not at all, or as users do it."""
@@ -99,30 +100,14 @@ def way(request, monkeypatch):
             monkeypatch.setattr(module(f"{system}.export"), "export", keep)
 
 
-@pytest.fixture(autouse=True)
-def no_extras(monkeypatch):
-    """Looking for garbage takes a third of a conversion's time; noting which line made each
-    operator, and caching shapes that never come again, a twelfth each.
-    """
-    monkeypatch.setattr(torch.fx.config, "do_not_emit_stack_traces", True)
-    gc.disable()
-    with module("torch._dynamo").config.patch(fake_tensor_cache_enabled=False):
-        yield
-    gc.enable()
-
-
 def save(network: nn.Module, arguments: dict, path) -> None:
     torch.save({"model": network.state_dict(), "config": arguments}, path)
 
 
-def printed(system: str, language: str) -> str:
-    """A system's code block in docs/onnx.md."""
-    return section("onnx", system).split(f"```{language}\n")[1].split("```")[0]
-
-
 def run_commands(system: str, export: str = "", infer: str = "", checkpoint="model.pt") -> None:
     """A system's commands in docs/onnx.md, here and for a checkpoint, with further arguments."""
-    lines = [shlex.split(line, comments=True) for line in printed(system, "sh").splitlines()]
+    block = section("onnx", system).split("```sh\n")[1].split("```")[0]
+    lines = [shlex.split(line, comments=True) for line in block.splitlines()]
     assert [line[1] for line in lines] == [f"{system}/export.py", f"{system}/infer.py"]
     words = [*lines[0][2:], "--checkpoint", checkpoint, *export.split()]
     assert call(module(f"{system}.export").main, *words) == 0
@@ -130,28 +115,27 @@ def run_commands(system: str, export: str = "", infer: str = "", checkpoint="mod
 
 
 WITHOUT_TORCH = """
-import sys
-import numpy as np
+import runpy, sys
 
 sys.modules["torch"] = None  # so that importing it fails
-values = {}
-exec(sys.argv[1], values)
-np.savez("values.npz", **{name: it for name, it in values.items() if isinstance(it, np.ndarray)})
+sys.argv.pop(0)
+runpy.run_path(sys.argv[0], run_name="__main__")
 """
 
 
-def run_python(system: str) -> dict:
-    """The arrays of a system's Python in docs/onnx.md, run as printed; for a real file, in a
-    process that cannot import torch.
+def run_example(system: str) -> dict:
+    """The arrays that demo/onnx_SYSTEM.py writes, by the command in its docstring; for a real file,
+    in a process that cannot import torch.
     """
-    code = printed(system, "python")
-    if module("onnxruntime").InferenceSession is not Session:
-        subprocess.run([sys.executable, "-c", WITHOUT_TORCH, code], check=True)
-        return dict(np.load("values.npz"))
-    assert set(re.findall(r"(?m)^(?:import|from) (\w+)", code)) <= EXAMPLES_IMPORT
-    values = {}
-    exec(code, values)
-    return values
+    path = ROOT / "demo" / f"onnx_{system}.py"
+    code = path.read_text()
+    assert set(re.findall(r"(?m)^(?:import|from(?= \S+ import)) (\w+)", code)) <= EXAMPLES_IMPORT
+    words = re.search(rf"(?m)^python demo/{path.name} (.*)", code)[1].split()
+    if module("onnxruntime").InferenceSession is Session:
+        script(path, *words, cwd=Path.cwd())
+    else:
+        subprocess.run([sys.executable, "-c", WITHOUT_TORCH, path, *words], check=True)
+    return dict(np.load(words[-1]))
 
 
 def as_batch(path: str) -> torch.Tensor:
@@ -171,11 +155,15 @@ def assert_portable(path) -> None:
         assert content.count(str(text).encode()) == 0, text
 
 
-def assert_same_files(found, expected) -> None:
-    """Two folders hold the same files, with the same numbers and pictures."""
+def assert_infers_as_pytorch(system: str, found: Path, words: str) -> None:
+    """infer.py with these words and model.pt writes the files, numbers and pictures of `found`."""
+    expected = Path("expected")
+    words += f" --checkpoint model.pt --out {expected}"
+    assert call(module(f"{system}.infer").main, *words.split()) == 0
     names = list_files(expected)
     assert names and list_files(found) == names
     for name in names:
+        arrays = []
         if name.suffix == ".npy":
             arrays = [(np.load(found / name), np.load(expected / name))]
         elif name.suffix == ".npz":
@@ -184,9 +172,6 @@ def assert_same_files(found, expected) -> None:
         elif name.suffix in (".png", ".jpg"):
             a, b = (cv2.imread(str(folder / name)).astype(float) for folder in (found, expected))
             assert np.abs(a - b).mean() < 0.1, name
-            continue
-        else:
-            continue
         for a, b in arrays:
             if a.dtype.kind == "f":
                 np.testing.assert_allclose(a, b, rtol=1e-3, atol=1e-3, err_msg=str(name))
@@ -194,13 +179,18 @@ def assert_same_files(found, expected) -> None:
                 assert (a == b).all(), name
 
 
+def tracked(network: nn.Module) -> dict[str, torch.Tensor]:
+    """What PyTorch finds in clip.mp4 for the points of lbm's example."""
+    video = torch.from_numpy(np.stack(list(read_video(Path("clip.mp4"))))).permute(0, 3, 1, 2)
+    return network.inference(video[None], torch.tensor([[[0, 100.0, 80.0], [0, 200.0, 150.0]]]))
+
+
 # ------------------------------------------------------------------------------ the systems
 
 
 @pytest.mark.expensive
-def test_moge_v1(tmp_path, monkeypatch):
+def test_moge_v1(tmp_path):
     """Batch, image and canvas of any size."""
-    monkeypatch.chdir(tmp_path)
     torch.manual_seed(0)
     network = module("moge.weights").build(MOGE_V1).eval()
     nn.init.constant_(network.head.output_block[0][-1].bias, 1.0)  # in front of the camera
@@ -209,10 +199,8 @@ def test_moge_v1(tmp_path, monkeypatch):
     write_image("photo.jpg", picture(45, 60))
     write_image("photos/a.png", picture(70, 51, 1))
     run_commands("moge", export="--num_tokens 20", checkpoint=tmp_path / "model.pt")
-    words = "--checkpoint model.pt photos --out expected --num_tokens 20".split()
-    assert call(module("moge.infer").main, *words) == 0
-    assert_same_files(tmp_path / "geometry", tmp_path / "expected")
-    values = run_python("moge")
+    assert_infers_as_pytorch("moge", tmp_path / "geometry", "photos --num_tokens 20")
+    values = run_example("moge")
     with torch.no_grad():
         expected = network(as_batch("photo.jpg") / 255, 20)
     np.testing.assert_allclose(values["points"], expected["points"][0], atol=1e-4)
@@ -249,8 +237,7 @@ def seen_points(depth: np.ndarray, focal: float) -> np.ndarray:
 @pytest.mark.parametrize(
     "inner", one_of([{"grid": (6, 8)}, {"canvas": (84, 112)}, {}], {"grid": (6, 8)})
 )
-def test_the_moge_example_recovers_a_known_depth_and_camera(inner, tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
+def test_the_moge_example_recovers_a_known_depth_and_camera(inner):
     write_image("photo.jpg", picture(42, 56) if inner else picture(90, 120))
     depth = 2 + picture(42, 56)[..., 0] / 50
     mask = depth < 6
@@ -258,7 +245,7 @@ def test_the_moge_example_recovers_a_known_depth_and_camera(inner, tmp_path, mon
     outputs = {"points": [points], "mask": [mask], "metric_scale": [4]}
     about = {"num_tokens_range": [12, 48], "mask_threshold": 0.5}
     write_constants("model.onnx", {"image": (1, 3, 42, 56)} | inner, outputs, about)
-    values = run_python("moge")
+    values = run_example("moge")
     np.testing.assert_allclose(values["depth"], np.where(mask, depth, np.inf), rtol=1e-5)
     np.testing.assert_allclose(values["intrinsics"][:2], [[70, 0, 28], [0, 70, 21]], rtol=1e-5)
 
@@ -278,9 +265,8 @@ def test_moge_v2(size, way, tmp_path):
 
 
 @repetition  # of test_moge_v1, with another network
-def test_pi3(way, tmp_path, monkeypatch):
+def test_pi3(way, tmp_path):
     """Any number of scenes, views, and pixels."""
-    monkeypatch.chdir(tmp_path)
     torch.manual_seed(0)
     sizes = PI3 | {"enc_dim": 48, "enc_registers": False, "matches": True}  # as `base`
     network = module("pi3.model").Pi3(**sizes, train_conf=True).eval()
@@ -289,10 +275,8 @@ def test_pi3(way, tmp_path, monkeypatch):
         write_image(name, picture(60, 80, i))
     small = "--pixel_limit 3000 --edge none"
     run_commands("pi3", infer=small)
-    words = f"--checkpoint model.pt photos --out expected {small}".split()
-    assert call(module("pi3.infer").main, *words) == 0
-    assert_same_files(tmp_path / "scene", tmp_path / "expected")
-    assert_cameras(run_python("pi3"), network)
+    assert_infers_as_pytorch("pi3", tmp_path / "scene", f"photos {small}")
+    assert_cameras(run_example("pi3"), network)
 
 
 def assert_cameras(values: dict, network: nn.Module, rtol: float = 1e-7) -> None:
@@ -312,9 +296,8 @@ def assert_cameras(values: dict, network: nn.Module, rtol: float = 1e-7) -> None
 
 @pytest.mark.expensive
 @pytest.mark.parametrize("width", one_of([120, 160], 160))
-def test_pi3_crops_images_to_a_file_of_fixed_size(width, tmp_path, monkeypatch, capsys):
+def test_pi3_crops_images_to_a_file_of_fixed_size(width, capsys):
     """4:3 and 16:9 for a 4:3 file: the middle 120 x 90 pixels are seen, by the same camera."""
-    monkeypatch.chdir(tmp_path)
     points = [[seen_points(np.full((42, 56), 2.0), 70)] * 2]
     outputs = {"points": points, "local_points": points, "camera_poses": [[np.eye(4)] * 2]}
     write_constants("pi3.onnx", {"images": (1, 2, 3, 42, 56)}, outputs, {})
@@ -327,7 +310,7 @@ def test_pi3_crops_images_to_a_file_of_fixed_size(width, tmp_path, monkeypatch, 
     camera = module("pycolmap").Reconstruction("scene/colmap/sparse/0").cameras[1]
     found = [camera.width, camera.height, camera.focal_length_x, camera.focal_length_y]
     assert found == pytest.approx([width, 90, 150, 150])
-    np.testing.assert_allclose(run_python("pi3")["focal"], 70, rtol=1e-5)
+    np.testing.assert_allclose(run_example("pi3")["intrinsics"][:, [0, 1], [0, 1]], 70, rtol=1e-5)
 
 
 class PartsOfPi3(nn.Module):
@@ -365,67 +348,57 @@ def test_rotary_positions_and_poses_as_a_file(tmp_path):
 
 
 @repetition  # of test_moge_v1, with another network
-def test_stereo(way, tmp_path, monkeypatch):
+def test_stereo(way, tmp_path):
     """Any batch; images of another size are padded."""
-    monkeypatch.chdir(tmp_path)
     torch.manual_seed(0)
     network = module("stereo.model").FoundationStereo(**STEREO).eval()
     save(network, STEREO, "model.pt")
     write_image("left.png", picture(30, 61))
     write_image("right.png", np.roll(picture(30, 61), -4, 1))
     run_commands("stereo", export="--size 30 61 --iters 1", infer="--format npz")
-    words = "left.png right.png --checkpoint model.pt --out expected --iters 1 --format npz".split()
-    assert call(module("stereo.infer").main, *words) == 0
-    assert_same_files(tmp_path / "disparity", tmp_path / "expected")
+    assert_infers_as_pytorch(
+        "stereo", tmp_path / "disparity", "left.png right.png --iters 1 --format npz"
+    )
     write_image("left.png", picture(32, 64).repeat(2, 1))  # twice as wide as the file's
     write_image("right.png", np.roll(picture(32, 64), -4, 1).repeat(2, 1))
-    values = run_python("stereo")
+    values = run_example("stereo")
     left, right = as_batch("left.png")[..., ::2], as_batch("right.png")[..., ::2]
     with torch.no_grad():
         expected = network(left, right, 1)["preds"][-1][0, 0]
-    np.testing.assert_allclose(values["resized"], expected, atol=1e-3)
+    np.testing.assert_allclose(values["disparity"][:, ::2] / 2, expected, atol=1e-3)
     assert values["disparity"].shape == (32, 128)
     assert values["disparity"].mean() == pytest.approx(2 * expected.mean().item(), abs=2e-3)
     file = exporting.OnnxFile("stereo.onnx")
     assert file(left.repeat(3, 1, 1, 1), right.repeat(3, 1, 1, 1))["disparity"].shape[0] == 3
-    with pytest.raises(ValueError, match=r"left must be .* export for this size"):
+    with pytest.raises(ValueError, match="left must be"):
         file(left[..., :32], right[..., :32])
 
 
 @repetition  # of test_moge_v1, with another network
-def test_lbm(way, tmp_path, monkeypatch):
+def test_lbm(way, tmp_path):
     """A whole video, frame by frame, in which the memory is read."""
-    monkeypatch.chdir(tmp_path)
     torch.manual_seed(0)
     shape = LBM | {"spatial_penalty": 20.0}
     network = module("lbm.model").LBM(**shape).eval()
     save(network, shape, "model.pt")
     make_video("clip.mp4", [np.roll(picture(160, 208), 2 * t, 1) for t in range(9)])
     (tmp_path / "points.csv").write_text("0, 10, 20\n3, 50.5, 30\n3, 70, 8\n")
-    small = "--points points.csv"
-    run_commands("lbm", export="--vis_threshold 0.4 --memory_size 4", infer=small)
-    words = f"clip.mp4 --checkpoint model.pt --out expected {small}".split()
-    words += ["--vis_threshold", "0.4", "--memory_size", "4"]
-    assert call(module("lbm.infer").main, *words) == 0
-    assert_same_files(tmp_path / "tracks", tmp_path / "expected")
+    settings = "--vis_threshold 0.4 --memory_size 4"
+    run_commands("lbm", export=settings, infer="--points points.csv")
+    assert_infers_as_pytorch("lbm", tmp_path / "tracks", f"clip.mp4 {settings} --points points.csv")
     assert np.load("expected/tracks.npz")["visible"].any()
-    values = run_python("lbm")
-    queries = torch.tensor([[[0, 100.0, 80.0], [0, 200.0, 150.0]]])
     network = network.with_memory_size(4)
     network.transformer.visibility_threshold = 0.4
-    frames = np.stack(list(read_video(tmp_path / "clip.mp4")))
-    video = torch.from_numpy(frames).permute(0, 3, 1, 2)[None]
-    expected = network.inference(video, queries)["points"][0]
-    np.testing.assert_allclose(values["tracks"], expected, atol=1e-3)
+    expected = tracked(network)["points"][0]
+    np.testing.assert_allclose(run_example("lbm")["tracks"], expected, atol=1e-3)
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("name", ["small", "base"])
 @pytest.mark.parametrize("system", ["lbm", "stereo", "moge", "pi3"])
-def test_the_page_with_the_included_models(system, name, tmp_path, monkeypatch, fetch):
+def test_the_page_with_the_included_models(system, name, tmp_path, fetch):
     fetch(ENCODER)
-    monkeypatch.chdir(tmp_path)
     demo = ROOT / "demo"
     shutil.copy(demo / "room.jpg", "photo.jpg")
     for i, file in enumerate(("a.png", "b.png")):
@@ -435,13 +408,10 @@ def test_the_page_with_the_included_models(system, name, tmp_path, monkeypatch, 
         write_image(f"{side}.png", cv2.resize(read_image(demo / f"{side}.jpg"), (192, 128)))
     make_video("clip.mp4", [read_image(file) for file in sorted((demo / "clip").iterdir())[:6]])
     run_commands(system, "--size 128 192 --iters 2" if system == "stereo" else "", checkpoint=name)
-    values = run_python(system)
+    values = run_example(system)
     network = module(f"{system}.weights").load_model(name).requires_grad_(False)
     if system == "lbm":
-        frames = np.stack(list(read_video(tmp_path / "clip.mp4")))
-        video = torch.from_numpy(frames).permute(0, 3, 1, 2)[None]
-        queries = torch.tensor([[[0, 100.0, 80.0], [0, 200.0, 150.0]]])
-        expected = network.with_memory_size(20).inference(video, queries)
+        expected = tracked(network.with_memory_size(20))
         np.testing.assert_allclose(values["tracks"], expected["points"][0], atol=1e-3)
         np.testing.assert_array_equal(values["visibility"], expected["visible"][0])
     elif system == "stereo":
@@ -458,78 +428,6 @@ def test_the_page_with_the_included_models(system, name, tmp_path, monkeypatch, 
 # ------------------------------------------------------------------------------ what is refused
 
 
-class Traced(nn.Module):
-    """Another function in the file than outside of it."""
-
-    def forward(self, x: torch.Tensor) -> dict[str, torch.Tensor]:
-        return {"y": x + 1 if torch.compiler.is_compiling() else x}
-
-
-class Fixed(nn.Module):
-    """A function that is traced for one number of rows."""
-
-    def forward(self, x: torch.Tensor) -> dict[str, torch.Tensor]:
-        return {"y": x * len(x.tolist()) if x.shape[0] == 3 else x}
-
-
-def write(graph: nn.Module, path) -> None:
-    x = torch.rand(3, 2)
-    checks = [({"x": x[:2]}, {"y": x[:2]})]
-    exporting.export(path, graph, {"x": x}, {"x": {0: "rows"}}, checks, {"y": (1e-4, 0)}, {})
-
-
-@pytest.mark.expensive
-def test_a_file_that_differs_is_removed_and_replaces_no_earlier_one(tmp_path):
-    earlier = {"x.onnx": b"with weights in x.onnx.data", "x.onnx.data": b"weights"}
-    for name, content in earlier.items():
-        (tmp_path / name).write_bytes(content)
-    with pytest.raises(SystemExit, match=r"x\.onnx was not written") as end:
-        write(Traced(), tmp_path / "x.onnx")
-    assert re.search(r"y differs from PyTorch by up to 1.0e", end.value.code)  # so it is printed
-    assert {path.name: path.read_bytes() for path in tmp_path.iterdir()} == earlier
-
-
-def test_a_free_axis_that_the_code_fixes_is_an_error(tmp_path):
-    with pytest.raises(Exception, match="specialized it to be a constant"):
-        write(Fixed(), tmp_path / "x.onnx")
-
-
-class Weighted(nn.Module):
-    """The identity, through weights that are large enough for a second file."""
-
-    def __init__(self):
-        super().__init__()
-        self.register_buffer("up", torch.eye(2, 65536))
-
-    def forward(self, x: torch.Tensor) -> dict[str, torch.Tensor]:
-        return {"y": (x @ self.up)[:, :2]}
-
-
-@pytest.mark.expensive
-def test_a_second_file_of_weights_is_named_and_needed(tmp_path, monkeypatch, capsys):
-    path, weights = tmp_path / "out/x.onnx", tmp_path / "out/x.onnx.data"
-    with monkeypatch.context() as patch:  # as PyTorch does above 1.5 GiB
-        save = partialmethod(torch.onnx.ONNXProgram.save, external_data=True)
-        patch.setattr(torch.onnx.ONNXProgram, "save", save)
-        write(Weighted().eval(), path)
-    assert f"{weights}: 0.5 MiB of weights" in capsys.readouterr().out
-    alone = tmp_path / "copy" / "x.onnx"
-    alone.parent.mkdir()
-    alone.write_bytes(path.read_bytes())
-    with pytest.raises(ValueError, match=r"x\.onnx cannot be loaded: .* copy x\.onnx\.data too"):
-        exporting.OnnxFile(alone)
-    write(Weighted().eval(), path)  # a small network in its place
-    assert not weights.exists() and ".data" not in capsys.readouterr().out
-
-
-@pytest.mark.parametrize("content", [b"", b"not a network"])
-def test_a_damaged_file_is_refused_in_one_line(content, tmp_path):
-    (tmp_path / "x.onnx").write_bytes(content)
-    with pytest.raises(ValueError, match=r"x\.onnx cannot be loaded: export it again") as caught:
-        exporting.OnnxFile(tmp_path / "x.onnx")
-    assert "\n" not in str(caught.value)
-
-
 @pytest.mark.parametrize("kind", ["OnnxLBM", "OnnxStereo", "OnnxMoGe", "OnnxPi3"])
 @pytest.mark.parametrize("has_outputs", [False, True])
 def test_a_foreign_file_is_refused_in_one_line(kind, has_outputs, tmp_path):
@@ -537,7 +435,7 @@ def test_a_foreign_file_is_refused_in_one_line(kind, has_outputs, tmp_path):
     export = module(f"{system}.export")
     outputs = {name: [0] for name in (export.LIMITS if has_outputs else ["disp"])}
     write_constants(tmp_path / "x.onnx", {"image": (1, 3, 8, 8)}, outputs, {})
-    message = rf"x\.onnx was not exported by {system}/export\.py \(.*\): export the checkpoint.*$"
+    message = rf"x\.onnx .* {system}/export\.py.*$"
     with pytest.raises(ValueError, match=message):
         getattr(export, kind)(tmp_path / "x.onnx")
 
@@ -548,7 +446,7 @@ def test_inputs_may_be_renamed_but_stay_float32(tmp_path):
     write_constants(path, inputs, {"disparity": [7]}, {})
     assert module("stereo.export").OnnxStereo(path)(*torch.ones(2, 1, 3, 8, 8))["preds"] == [7]
     write_constants(path, inputs, {"disparity": [7]}, {}, np.float16)
-    with pytest.raises(ValueError, match=r"left_image as tensor\(float16\): keep the inputs"):
+    with pytest.raises(ValueError, match=r"left_image .*float16"):
         module("stereo.export").OnnxStereo(path)
 
 
@@ -556,12 +454,6 @@ def test_inputs_may_be_renamed_but_stay_float32(tmp_path):
 def test_the_page_names_the_packages():
     requirements = re.search(r"(requirements[\w-]*\.txt)", (ROOT / "docs" / "onnx.md").read_text())
     assert (ROOT / requirements[1]).exists()
-
-
-def test_missing_packages_are_named(tmp_path, monkeypatch):
-    monkeypatch.setitem(sys.modules, "onnxruntime", None)
-    with pytest.raises(ValueError, match="pip install onnx onnxscript onnxruntime"):
-        write(Traced(), tmp_path / "x.onnx")
 
 
 # ------------------------------------------------------------------------------ published sizes

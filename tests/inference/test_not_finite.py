@@ -3,6 +3,7 @@ unreadable one, and nothing else does.
 """
 
 import math
+from importlib import import_module
 from pathlib import Path
 
 import av
@@ -15,12 +16,8 @@ from failing_networks import SYSTEMS, Networks, lines_with
 from repetitions import one_of
 from videos import make_video
 
-import lbm.weights
-import moge.weights
-import mvdiff.weights
-import pi3.weights
-import stereo.weights
 from stereo.inference.network import predictor
+from stereo.weights import load_model as load_stereo
 
 ROOM = invariances.Change(size=(96, 64), focal=(80.0, 80.0))
 NAMES = ("attic", "boiler", "cellar")
@@ -46,6 +43,14 @@ def put(path: Path, image: np.ndarray) -> Path:
     path.parent.mkdir(parents=True, exist_ok=True)
     assert cv2.imwrite(str(path), image)
     return path
+
+
+def video_with_a_dark_frame(folder: Path, networks: Networks) -> Path:
+    """Six frames. The network fails on the fourth."""
+    images = frames(6)
+    images[3] = images[3] // 8
+    networks.fail(is_chosen=lambda image: image.mean() < 0.2)
+    return make_video(folder / f"{NAMES[1]}.mp4", images)
 
 
 def files_in(folder: Path, name: str = "") -> dict[str, bytes]:
@@ -94,6 +99,7 @@ def written(system: str, folder: Path) -> list[Path]:
 
 def check_message(said: str, name: str = NAMES[1]) -> None:
     assert lines_with(said, name, "not finite", "--amp off"), said
+    assert "--overlap" not in said  # which would not help
     for other in set(NAMES) - {name}:
         assert not lines_with(said, other, "not finite"), said
 
@@ -136,6 +142,7 @@ def test_one_input_fails_and_the_others_are_written(
         case("lbm", "--refine", "--no_video", part="specks", value=math.inf),
         case("lbm", "--no-refine", "--no_video", outputs=("visibility", "uncertainty")),
         case("pi3", "--no-refine"),
+        case("pi3", "--chunk", 4, "--overlap", 2),
         case("pi3", "--refine", part="half", **POINTS),
         case("pi3", "--refine", outputs=("camera_poses",)),
         case("pi3", "--no-refine", "--colmap", part="specks", value=math.inf, **POINTS),
@@ -157,14 +164,6 @@ def test_earlier_results_are_kept(system, infer, networks, tmp_path):
     check_message(infer(system, fails=True))
     after = results()
     assert before and [name for name in before if after.get(name) != before[name]] == []
-
-
-@pytest.mark.expensive
-def test_pi3_names_a_first_chunk_that_fails_and_does_not_blame_the_overlap(infer, networks):
-    networks.fail(0)
-    said = infer("pi3", "--chunk", 4, "--overlap", 2, fails=True)
-    check_message(said)
-    assert "--overlap" not in said
 
 
 @pytest.mark.expensive
@@ -194,7 +193,7 @@ def test_stereo_takes_no_labels_from_a_failed_mirrored_pair(infer, networks, tmp
 def test_the_refinement_of_stereo_does_not_hide_a_partly_failed_network(networks):
     """`baselines.refine` alone would fill the holes."""
     networks.fail(0, part="specks")
-    run = predictor(stereo.weights.load_model("small"), iters=1, refined=True)
+    run = predictor(load_stereo("small"), iters=1, refined=True)
     assert np.isnan(run(*frames(6)[:2])).all()
 
 
@@ -226,11 +225,8 @@ def test_lbm_keeps_the_frames_before_the_failure(options, infer, networks, tmp_p
 @pytest.mark.expensive
 @pytest.mark.parametrize("options", [(), ("--fov_x", 60)], ids=str)
 def test_moge_keeps_the_other_frames_of_a_video(options, infer, networks, tmp_path):
-    images = frames(6)
-    images[3] = images[3] // 8
-    video = make_video(tmp_path / f"{NAMES[1]}.mp4", images)
-    photo = put(tmp_path / f"{NAMES[0]}.png", images[0])
-    networks.fail(is_chosen=lambda image: image.mean() < 0.2)
+    video = video_with_a_dark_frame(tmp_path, networks)
+    photo = put(tmp_path / f"{NAMES[0]}.png", frames(6)[0])
     check_message(infer("moge", *options, inputs=[video, photo], fails=True))
     assert files_in(tmp_path / "out", NAMES[0])
     depths = {int(it.stem): np.load(it) for it in (tmp_path / "out").glob(f"{NAMES[1]}/*/*.npy")}
@@ -242,14 +238,11 @@ def test_moge_keeps_the_other_frames_of_a_video(options, infer, networks, tmp_pa
 
 
 def test_moge_does_not_resume_a_video_with_a_failed_frame_as_done(infer, networks, tmp_path):
-    images = frames(6)
-    images[3] = images[3] // 8
-    video = make_video(tmp_path / f"{NAMES[1]}.mp4", images)
+    video = video_with_a_dark_frame(tmp_path, networks)
     photo = tmp_path / f"{NAMES[0]}.png"
     photo.write_text("not an image yet")
-    networks.fail(is_chosen=lambda image: image.mean() < 0.2)
     assert "earlier run" not in infer("moge", inputs=[video, photo], fails=True)
-    put(photo, images[0])
+    put(photo, frames(6)[0])
     check_message(infer("moge", inputs=[video, photo], fails=True))
     assert len(list((tmp_path / "out" / NAMES[1] / "depth").glob("*.npy"))) == 5
 
@@ -273,9 +266,7 @@ def test_pi3_keeps_the_chunks_before_the_failure(infer, networks, tmp_path):
     video = make_video(tmp_path / f"{NAMES[1]}.mp4", frames(6))
     options = ("--interval", 1, "--chunk", 4, "--overlap", 2, "--no-refine")
     networks.fail(1)
-    said = infer("pi3", *options, inputs=[video], fails=True)
-    check_message(said)
-    assert "--overlap" not in said
+    check_message(infer("pi3", *options, inputs=[video], fails=True))
     cameras = np.load(tmp_path / "out/cameras.npz")
     assert np.isfinite(cameras["camera_to_world"]).all((1, 2)).sum() == 4
 
@@ -327,14 +318,13 @@ def test_stereo_has_no_failure_at_infinite_distance(infer, networks, tmp_path):
 @pytest.mark.parametrize("value", one_of([math.nan, math.inf], math.nan))
 @pytest.mark.parametrize("system", SYSTEMS)
 def test_model_infer_raises_nothing(system, value, networks):
-    images = frames(6)[:2]
-    load_model, run = {
-        "lbm": (lbm.weights.load_model, lambda it: it.infer(images, 2)["tracks"][1]),
-        "stereo": (stereo.weights.load_model, lambda it: it.infer(*images, iters=1)),
-        "moge": (moge.weights.load_model, lambda it: it.infer(images[0])["depth"]),
-        "pi3": (pi3.weights.load_model, lambda it: it.infer(images)["points"]),
-        "mvdiff": (mvdiff.weights.load_model, lambda it: it.infer(cut_out(images[0]), 1)["color"]),
-    }[system]
+    model, images = import_module(f"{system}.weights").load_model("small"), frames(6)[:2]
     networks.fail(0, value=value)
-    found = run(load_model("small"))
+    found = {
+        "lbm": lambda: model.infer(images, 2)["tracks"][1],
+        "stereo": lambda: model.infer(*images, iters=1),
+        "moge": lambda: model.infer(images[0])["depth"],
+        "pi3": lambda: model.infer(images)["points"],
+        "mvdiff": lambda: model.infer(cut_out(images[0]), 1)["color"],
+    }[system]()
     assert found.dtype == np.uint8 or not np.isfinite(found).any()

@@ -1,9 +1,11 @@
 """lbm/draw.py: tracks drawn on frames."""
 
 import numpy as np
+from videos import moving
 
 from common.draw import contact_sheet
 from lbm import draw
+from lbm.draw import Drawing, colours
 
 
 def test_tracks_are_drawn_as_dots_rings_and_fading_trails():
@@ -30,3 +32,20 @@ def test_tracks_are_drawn_as_dots_rings_and_fading_trails():
     sheet = contact_sheet([*pictures, pictures[0, :32]], columns=4, gap=2)
     assert sheet.shape == (2 * 66 - 2, 4 * 98 - 2, 3)
     assert np.array_equal(sheet[66:, 98 : 98 + 96][:32], pictures[0, :32])
+
+
+def test_trails_look_as_if_all_pixels_were_blended():
+    class Whole(Drawing):
+        def _blend_trails(self, image, fresh):
+            faded = self.opacity * 0.1 ** (1 / self.trail)
+            self.opacity = np.maximum(faded, fresh / np.float32(255))
+            under = image.astype(np.float32)
+            image[:] = np.rint(under + (self.layer - under) * self.opacity[..., None])
+
+    rng, frames = np.random.default_rng(0), moving(12, 32, 64)
+    tracks = np.float32([32, 16] + rng.normal(0, 2, (60, 5, 2)).cumsum(0))
+    drawings = [kind((32, 64), colours(np.arange(5.0))) for kind in (Drawing, Whole)]
+    for t, points in enumerate(tracks):
+        visible = rng.random(5) < 0.8
+        assert np.array_equal(*(it.next(frames[t % 12], points, visible) for it in drawings))
+    assert 0 < len(drawings[0].drawn) < 32 * 64 / 2

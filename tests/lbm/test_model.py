@@ -10,6 +10,7 @@ import pytest
 import runs
 import torch
 import torch.nn.functional as F
+from allocations import peak_of
 from runs import ROOT
 from tiny_lbm import SIZE, WEIGHTS, assert_same, clip, forward_pass, small
 
@@ -19,6 +20,7 @@ from lbm import export
 from lbm.model import LBM, Tracker
 from lbm.nets import backbone, deform_attn, transformer
 from lbm.nets.recompute import recompute
+from lbm.nets.tracks import Tracks
 from lbm.training.compiling import capture_step
 
 NARROW = """
@@ -464,3 +466,21 @@ def test_forward_and_benchmark_frames_keep_the_official_resizing(way, size):
         for frames in (video, shrunk):
             getattr(model, way)(frames, scaled(frames))
     torch.testing.assert_close(*torch.cat(seen).chunk(2), atol=1e-4, rtol=1e-4)
+
+
+@pytest.mark.parametrize("announced", [2000, 70])
+def test_tracks_take_little_more_memory_than_their_result(announced):
+    queries = np.float32([[0, 1, 1]] * 99 + [[100, 1, 1]])
+
+    def collect():
+        found = Tracks(queries, announced)
+        for t in range(2000):
+            seen = torch.ones(1, 100)
+            found.add({"points": torch.full((1, 100, 2), t), "visible": seen, "uncertainty": seen})
+        return found.result()
+
+    peak, found = peak_of(collect)
+    assert np.array_equal(found["tracks"][:, 0, 0], np.arange(2000))
+    assert np.isnan(found["tracks"][:100, -1]).all() and found["visible"][:, -1].sum() == 1900
+    if announced == 2000:  # else the file was wrong about its length
+        assert peak < 1.1 * sum(values.nbytes for values in found.values())

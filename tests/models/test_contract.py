@@ -14,41 +14,30 @@ import shutil
 import subprocess
 import sys
 import threading
-import warnings
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
 from functools import partial
 from itertools import product
 
-import cv2
 import numpy as np
 import pytest
 import torch
 from contract import NETWORKS, RULES, Subject
 from numpy.testing import assert_equal
-from PIL import Image
 from repetitions import one_of, repetition
 from runs import QUICK_START, ROOT, difference, run
-from test_common_io import png
 from tiny_pi3 import X_SIZES, tiny_x
 from torch.testing import assert_close
 from user_classes import HEAD
 
-from common.files.images import image_size, read_image
-from lbm import baselines as lbm_baselines
 from lbm.dataset import KubricDataset
 from lbm.model import LBM, Tracker
 from moge.dataset import MoGeDataset
-from moge.nets.panorama import infer_panorama
 from mvdiff.dataset import MultiViewDataset
 from mvdiff.nets.diffusion import Diffusion
 from mvdiff.weights import Networks
 from pi3.dataset import Mixture
-from pi3.inference.refine import refine as refine_cameras
 from pi3.weights import load_model
-from stereo import baselines as stereo_baselines
 from stereo.dataset import StereoDataset
-from stereo.inference.checks import check_pair
 from stereo.nets.depth_anything import FrozenDepthAnything
 
 QUICK = set(product(["cpu"], RULES.keys() - {"teacher", "cast_training"}, NETWORKS))
@@ -86,26 +75,6 @@ def test_contract(device, rule, name):
         RULES[rule](Subject(name, "cpu"))
     else:
         run("tests/support/contract.py", name, rule, gpu=device)
-
-
-def test_moge_takes_a_field_of_view_for_each_image():
-    model, images = Subject("moge2", "cpu").model, torch.rand(2, 3, 28, 42)
-    for fov_x in ([60, 90], torch.tensor([60.0, 90.0])):
-        fx = model.infer(images, fov_x)["intrinsics"][:, 0, 0]
-        assert_close(fx, torch.tensor([0.75**0.5, 0.5]))
-    with pytest.raises(ValueError, match="3 values for 2 images"):
-        model.infer(images, [60, 70, 80])
-
-
-@pytest.mark.expensive
-def test_stereo_takes_batches_and_whatever_numpy_can_stack():
-    subject = Subject("stereo", "cpu")
-    right = subject.infer()["main"]
-    for form in (torch.from_numpy, Image.fromarray):
-        found = subject.infer(form)["main"]
-        assert isinstance(found, np.ndarray) and (found == right).all()
-    batch = subject.infer(lambda x: torch.stack([subject.tensor(255 - x), subject.tensor(x)]))
-    assert_close(batch["main"][1].numpy(), right, rtol=0, atol=1e-3)
 
 
 @pytest.mark.expensive
@@ -185,18 +154,6 @@ def test_imports_change_no_settings():
     subprocess.run([sys.executable, "-c", QUICK_START + IMPORTS], cwd=ROOT, check=True)
 
 
-@pytest.mark.filterwarnings("ignore::PIL.Image.DecompressionBombWarning")
-def test_a_phone_image_opens_unless_the_program_has_a_lower_limit(tmp_path, monkeypatch):
-    (tmp_path / "phone.png").write_bytes(png(16320, 12240))
-    for limit in (89_478_485, None):
-        monkeypatch.setattr(Image, "MAX_IMAGE_PIXELS", limit)
-        assert image_size(tmp_path / "phone.png") == (16320, 12240)
-        assert limit == Image.MAX_IMAGE_PIXELS
-    monkeypatch.setattr(Image, "MAX_IMAGE_PIXELS", 1000)
-    with pytest.raises(ValueError, match="limit of 2000 pixels"):
-        read_image(ROOT / "demo" / "room.jpg")
-
-
 def test_a_copy_on_the_path_does_not_use_the_projects_common(tmp_path):
     shutil.copytree(ROOT / "common", tmp_path / "third_party" / "common")
     (tmp_path / "common").mkdir()
@@ -251,158 +208,10 @@ def test_an_earlier_call_changes_neither_the_model_nor_its_copies(name):
         assert_equal(subject.infer(), right)
 
 
-# ------------------------------------------------------------------------------ forms of input
-
-
-@contextmanager
-def no_user_warning():
-    with warnings.catch_warnings():
-        warnings.simplefilter("error", UserWarning)
-        yield
-
-
-@pytest.mark.expensive
-@pytest.mark.parametrize("name", one_of(NETWORKS, "lbm", "pi3", "mvdiff"))
-def test_pil_images_give_the_results_of_arrays_and_neither_warns(name):
-    subject = Subject(name, "cpu")
-    with no_user_warning():
-        right = subject.infer()
-        assert_equal(subject.infer(Image.fromarray), right)
-        assert_equal(subject.infer(lambda image: Image.fromarray(image).convert("RGBA")), right)
-
-
-@pytest.mark.parametrize("mode", ["L", "P"])
-def test_a_grey_or_palette_image_counts_by_its_colours(mode):
-    subject = Subject("moge2", "cpu")
-    converted = lambda image: Image.fromarray(image).convert(mode)
-    right = subject.infer(lambda image: np.array(converted(image).convert("RGB")))
-    assert_equal(subject.infer(converted), right)
-
-
-@pytest.mark.parametrize("name", ["lbm", "pi3", "pi3x"])
-def test_an_iterator_is_read_and_a_spent_one_is_named(name):
-    subject = Subject(name, "cpu")
-    frames = map(Image.fromarray, subject.images)
-    assert_equal(subject.model.infer(frames), subject.model.infer(subject.images))
-    with pytest.raises(ValueError, match="iterator"):
-        subject.model.infer(frames)
-
-
-def texture(height: int, width: int) -> np.ndarray:
-    coarse = np.random.default_rng(0).integers(0, 256, (height // 4, width // 4, 3), np.uint8)
-    return cv2.resize(coarse, (width, height), interpolation=cv2.INTER_CUBIC)
-
-
-def test_lbms_refinement_takes_pil_images_and_names_a_spent_iterator():
-    wall = texture(64, 80)
-    frames = map(Image.fromarray, [wall[:, 2:], wall[:, :-2]])
-    queries, tracks = np.float32([[0, 30, 30]]), np.float32([[[30, 30]], [[31, 31]]])
-    with no_user_warning():
-        assert lbm_baselines.refine(frames, queries, tracks)[1, 0] == pytest.approx([32, 30], 0.01)
-    with pytest.raises(ValueError, match="iterator"):
-        lbm_baselines.refine(frames, queries, tracks)
-
-
-@pytest.mark.expensive
-def test_pi3s_refinement_takes_pil_images_and_names_a_spent_iterator():
-    subject = Subject("pi3", "cpu")
-    refine = partial(refine_cameras, out=subject.model.infer(subject.images), warn=None)
-    images = map(Image.fromarray, subject.images)
-    assert_equal(refine(images=images), refine(images=subject.images))
-    with pytest.raises(ValueError, match="iterator"):
-        refine(images=images)
-
-
-def test_stereos_refinement_takes_pil_images():
-    wall = texture(64, 132)
-    views = wall[:, :-4], wall[:, 4:]
-    found = stereo_baselines.refine(*map(Image.fromarray, views), np.full((64, 128), 4.5, "f4"))
-    assert np.median(found) == pytest.approx(4, abs=0.1)
-
-
 def test_mvdiffs_networks_move_together():
     networks = Networks(*Subject("mvdiff", "cpu").model)
     assert networks.to("meta") is networks
     assert all(weight.is_meta for part in networks for weight in part.parameters())
-
-
-# ------------------------------------------------------------------------------ doubtful input
-
-
-def test_lbm_takes_frames_of_another_size():
-    subject = Subject("lbm", "cpu")
-    first, second = subject.images
-    with no_user_warning():
-        found = subject.model.infer([first, second[:32], second[:32]], [[0, 16, 20]])
-    assert len(found["tracks"]) == 3
-
-
-POINTS = [[4, 4], [12, 8], [20, 16], [28, 24]]
-
-
-def new_tracker(points=POINTS) -> Tracker:
-    """Its network has the size of the frame, so that `last` is in the frame's pixels."""
-    return Tracker(LBM(input_size=(32, 32), embed_dim=16).eval(), points, texture(32, 32))
-
-
-@pytest.mark.parametrize("point, word", [([0.3, 0.6], "normalised"), ([500, 9], "outside")])
-def test_a_tracker_refuses_points_that_are_no_pixels_of_the_frame(point, word):
-    with pytest.raises(ValueError, match=word):
-        new_tracker([point])
-    tracker = new_tracker()
-    with pytest.raises(ValueError, match=word):
-        tracker.update([True, False, False, False], [point])
-    assert tracker.last[0].tolist() == POINTS
-
-
-@pytest.mark.parametrize(
-    "remove, added, kept",
-    [
-        (None, [[9, 9]], [0, 1, 2, 3]),
-        ([], [[9, 9]], [0, 1, 2, 3]),
-        (torch.zeros(0), [], [0, 1, 2, 3]),
-        (None, None, [0, 1, 2, 3]),
-        ([True, False, False, True], None, [1, 2]),
-        (torch.tensor([False, True, False, False]), [[9, 9]], [0, 2, 3]),
-        ([0, 1, 1, 0], [], [0, 3]),
-        ([True] * 4, [[9, 9]], []),
-    ],
-)
-def test_a_tracker_removes_by_a_mask_or_not_at_all(remove, added, kept):
-    expected = [POINTS[number] for number in kept] + (added or [])
-    with no_user_warning():
-        tracker = new_tracker()
-        tracker.update(remove, added)
-        assert tracker.last[0].tolist() == expected
-        assert len(tracker.step(texture(32, 32))["points"]) == len(expected)
-
-
-@pytest.mark.expensive
-def test_moges_panorama_may_be_a_pil_image():
-    infer = partial(infer_panorama, Subject("moge2", "cpu").model, view_size=28, num_tokens=4)
-    with no_user_warning():
-        assert infer(Image.fromarray(texture(16, 32)))["distance"].shape == (16, 32)
-
-
-@pytest.mark.parametrize("form", one_of(["array", "pil", "file"], "array"))
-def test_mvdiff_refuses_a_picture_without_alpha(form, tmp_path):
-    subject = Subject("mvdiff", "cpu")
-    image = Image.fromarray(subject.images[0][..., :3])
-    image.save(tmp_path / "photo.jpg")
-    picture = {"array": np.array(image), "pil": image, "file": tmp_path / "photo.jpg"}[form]
-    with pytest.raises(ValueError, match="alpha"):
-        subject.infer(lambda _: picture)
-
-
-@pytest.mark.expensive
-def test_check_pair_finds_swapped_unrectified_and_equal_views():
-    wall = texture(168, 280)
-    left, right = wall[:160, :240], wall[:160, 10:250]
-    assert check_pair(left, right) == check_pair(*map(Image.fromarray, (left, right))) == []
-    wrong = {"swapped": (right, left), "rectify": (left, wall[6:166, 10:250]), "same": (left, left)}
-    for word, pair in wrong.items():
-        (fault,) = check_pair(*pair)
-        assert word in fault
 
 
 # ------------------------------------------------------------------------------ a user's data set

@@ -1,7 +1,6 @@
-"""Each method's mechanism works: in the included models, or else after a short training."""
+"""Each part of the included models improves their scores."""
 
 import ablations
-import learning
 import numpy as np
 import pytest
 import torch
@@ -9,8 +8,6 @@ from ablations import AUROC, DELTA, DEPTH, EPE, NORMALS, PSNR, ROTATION, SKY, TR
 from repetitions import repetition
 
 from common.pretrained import ENCODER
-
-pytestmark = pytest.mark.expensive
 
 slow = pytest.mark.slow
 
@@ -52,6 +49,7 @@ GAINS = {
 }
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     "system, name, samples",
     [
@@ -73,27 +71,3 @@ def test_each_part_of_an_included_model_keeps_its_gain(system, name, samples, fe
     for key, bounds in GAINS[system].items():
         least = bounds[name == "base"]
         assert least is None or np.mean(found[key]) > least, (key, found[key])
-
-
-# The largest share of the trivial predictor's error; seeds 0 to 2 stay below these
-@pytest.mark.parametrize(
-    "train, shares",
-    [
-        pytest.param(learning.stereo_iterations, {"iterations": 0.4}, marks=slow),
-        pytest.param(
-            learning.lbm_from_scratch,
-            {"position": 0.8, "visibility": 0.8, "uncertainty": 0.8},
-            marks=slow,
-        ),
-        pytest.param(learning.lbm_second_layer, {"second layer": 0.3}, marks=slow),
-        (learning.pi3_confidence, {"confidence": 0.3}),
-        pytest.param(learning.pi3x_scale, {"scale": 0.75}, marks=repetition),
-        pytest.param(learning.moge_2_heads, {"normals": 0.6, "scale": 0.6}, marks=repetition),
-    ],
-    ids=lambda value: getattr(value, "__name__", ""),
-)
-def test_training_beats_a_trivial_predictor(train, shares):
-    errors = train(seed=0)
-    for part, share in shares.items():
-        learnt, trivial = errors[part]
-        assert learnt < share * trivial, errors

@@ -2,11 +2,13 @@
 
 import math
 
+import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
 from tiny_moge import V1, V2
 from torch import nn
+from videos import moving
 
 from moge.model import enlarge, postprocess
 from moge.nets import decoder
@@ -152,3 +154,12 @@ def test_an_enlarging_convolution_is_bilinear_doubling_and_a_convolution(size):
 def test_a_field_of_view_that_is_not_in_degrees_is_refused(fov_x):
     with pytest.raises(ValueError, match="fov_x"):
         load_model("small").infer(torch.rand(2, 3, 28, 42), fov_x)
+
+
+def test_depth_only_is_the_same_depth():
+    model = load_model("small")
+    whole, part = (
+        model.infer(moving(1, 32, 64)[0], num_tokens=16, depth_only=it) for it in (False, True)
+    )
+    assert list(part) == ["depth", "intrinsics", "mask"] and {"points", "normal"} < set(whole)
+    assert all(np.array_equal(part[name], whole[name]) for name in part)

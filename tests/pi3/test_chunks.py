@@ -3,6 +3,7 @@
 import numpy as np
 import pytest
 import street
+from allocations import peak_of
 from pi3_drive import GRID, Drive, Result, predict_roughly, run_with
 from pi3_drive import infer as infer
 from pi3_drive import quick_refinement as quick_refinement
@@ -138,3 +139,20 @@ def test_chunks_are_joined_by_the_sure_points_or_the_surest_tenth(logits, monkey
 def test_chunks_without_finite_points_stay_as_they_come(monkeypatch):
     depth, way = along_a_wall(monkeypatch, 12, noise=np.nan)
     assert len(depth) == 12 and np.isfinite(way)
+
+
+def plane(_, images, *__):
+    """The output of a network that sees a wall."""
+    count, height, width, _ = images.shape
+    y, x = np.mgrid[:height, :width].astype(np.float32)
+    points = np.tile(np.dstack([x, y, 50 + 0 * x]), (count, 1, 1, 1))
+    poses = np.tile(np.eye(4, dtype=np.float32), (count, 1, 1))
+    return {"points": points, "local_points": points.copy(), "camera_poses": poses}
+
+
+@pytest.mark.expensive
+def test_the_parts_take_little_more_memory_than_their_result(monkeypatch):
+    monkeypatch.setattr(chunks, "predict_scene", plane)
+    images = np.ones((400, 32, 32, 3), np.uint8)
+    peak, out = peak_of(lambda: chunks.predict_parts(None, images, 10, 2, None, None, False))
+    assert peak < 1.3 * out["local_points"].nbytes

@@ -57,3 +57,10 @@ def test_a_plain_patch_of_a_near_wall_is_corrected():
     wall[40:60, 100:120] = 128
     found = refine(*noisy([wall[:, :-20], wall[:, 20:]], 1), np.full((96, 196), 23, np.float32))
     assert np.mean(np.abs(found - 20)[40:60, 100:120] < 1) > 0.9
+
+
+def test_a_matcher_that_sees_noise_does_not_overwrite_the_network():
+    rng = np.random.default_rng(0)
+    *views, truth = textured_pair(rng, (96, 256), 60.0)
+    dark = [np.uint8(0.1 * view + rng.normal(40, 8, view.shape)) for view in views]
+    assert np.abs(refine(*dark, truth) - truth)[:, 60:].max() <= truth.max() / 5

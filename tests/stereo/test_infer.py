@@ -12,6 +12,7 @@ from evaluations import CAMERAS, know_disparities
 from invariances import CHANGES, Change
 from repetitions import one_of
 from runs import ROOT, call, script
+from scipy.spatial import cKDTree
 from stereo_pairs import pairs as pairs
 from stereo_pairs import put_middlebury, rendered, wall
 from stereo_pairs import three as three
@@ -20,7 +21,7 @@ from common.files.images import read_image, write_image
 from stereo import agreement, eval, infer
 from stereo.draw import unproject
 from stereo.inference.network import choose_scale, fitting_scale, memory_of
-from stereo.inference.results import _png_codes, consistent
+from stereo.inference.results import _has_neighbours, _png_codes, consistent
 from stereo.model import FoundationStereo
 from stereo.readers import list_pairs
 
@@ -288,3 +289,10 @@ def test_infer_notices_a_slanted_baseline():
     views = [cv2.warpAffine(it.image, turn, (256, 192)) for it in invariances.pair(Change())[:2]]
     points = agreement.find_points(*views)
     assert not points.are_rectified() and not points.turn_needed()
+
+
+@pytest.mark.parametrize("count", [0, 5, 30, 600])
+def test_denoising_keeps_the_points_with_enough_neighbours(count):
+    points = np.random.default_rng(0).normal(0, 0.05, (500, 3))
+    within = cKDTree(points).query_ball_point(points, 0.03, return_length=True)
+    assert np.array_equal(_has_neighbours(points, count, 0.03), within > count)

@@ -6,6 +6,7 @@ import pytest
 import torch
 
 from stereo import metrics
+from stereo.metrics import training_metrics
 
 
 def test_metrics_of_images_and_of_pixels():
@@ -31,3 +32,10 @@ def test_metrics_of_nothing_and_of_no_numbers():
     assert metrics.metrics(truth * torch.nan, truth, mask)["bp5"] == 100.0  # no number is no match
     assert metrics.metrics(truth, truth, ~mask)["epe"].isnan()  # left out of logged means
     assert math.isnan(metrics.summary([])["per_image"]["epe"])
+
+
+def test_the_log_has_the_error_of_the_first_iteration():
+    truth = torch.full((1, 8, 8), 4.0)
+    out = {"init": torch.zeros(1, 1, 2, 2), "preds": [truth[None] + error for error in (3, 2, 1)]}
+    logged = training_metrics(out, {"disparity": truth, "disparity_mask": truth > 0})
+    assert [logged[f"metric/{name}epe"] for name in ("init_", "first_", "")] == [4, 3, 1]

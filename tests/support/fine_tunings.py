@@ -69,3 +69,7 @@ DATA = {  # options that name the data of tests/support/systems.py
     "mvdiff": "data.root={} val.objects=1 val.steps=1",
 }
 SHORT = "workers=0 log_every=1 batch_size=2 data.check=false val.keep=off val.drawn=1"
+
+
+def rounded(weights: dict, dtype: torch.dtype) -> dict:
+    return {key: it.to(dtype) if it.is_floating_point() else it for key, it in weights.items()}

@@ -1,7 +1,12 @@
-"""The sizes of the tiny networks that tests export."""
+"""The sizes of the tiny networks that tests export, and what the tests of exports share."""
+
+import gc
+from importlib import import_module
 
 import cv2
 import numpy as np
+import pytest
+import torch
 
 MOGE_ENCODER = {"embed_dim": 16, "depth": 1, "num_heads": 2, "img_size": 56}
 MOGE_HEAD = {"dim_res_blocks": [32, 32], "num_res_blocks": [0, 1], "resamplers": "bilinear"}
@@ -65,3 +70,15 @@ def list_files(folder) -> list:
     """Relative paths, but for TensorBoard's, whose names are times."""
     files = [path.relative_to(folder) for path in folder.rglob("*.*")]
     return sorted(file for file in files if file.parts[0] != "tb")
+
+
+@pytest.fixture(autouse=True)
+def quick_export(monkeypatch):
+    """Looking for garbage takes a third of a conversion's time; noting which line made each
+    operator, and caching shapes that never come again, a twelfth each.
+    """
+    monkeypatch.setattr(torch.fx.config, "do_not_emit_stack_traces", True)
+    gc.disable()
+    with import_module("torch._dynamo").config.patch(fake_tensor_cache_enabled=False):
+        yield
+    gc.enable()

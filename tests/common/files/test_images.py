@@ -2,6 +2,7 @@
 refused by name.
 """
 
+import itertools
 import struct
 import time
 import zlib
@@ -20,8 +21,8 @@ from videos import difference, moving
 
 from common.files import images, storage
 from common.files.frames import list_photographs
-from common.files.images import read_alpha, read_image, read_png16, read_rgba, read_visible
-from common.files.images import write_image, write_png16
+from common.files.images import image_size, read_alpha, read_image, read_png16, read_rgba
+from common.files.images import read_visible, write_image, write_png16
 from common.files.video import read_video
 from common.rgbd.folder import camera_of, read_rgbd
 
@@ -427,3 +428,25 @@ def test_text_that_unpacks_to_gigabytes_is_refused(tmp_path):
     (tmp_path / "bomb.png").write_bytes(png(2, 2, bomb, data=b"\0" * 14))
     with pytest.raises(ValueError, match=r"bomb\.png"):
         read_png16(tmp_path / "bomb.png")
+
+
+@pytest.mark.filterwarnings("ignore::PIL.Image.DecompressionBombWarning")
+def test_a_phone_image_opens_unless_the_program_has_a_lower_limit(tmp_path, monkeypatch):
+    (tmp_path / "phone.png").write_bytes(png(16320, 12240))
+    for limit in (89_478_485, None):
+        monkeypatch.setattr(Image, "MAX_IMAGE_PIXELS", limit)
+        assert image_size(tmp_path / "phone.png") == (16320, 12240)
+        assert limit == Image.MAX_IMAGE_PIXELS
+    monkeypatch.setattr(Image, "MAX_IMAGE_PIXELS", 1000)
+    with pytest.raises(ValueError, match="limit of 2000 pixels"):
+        read_image(ROOT / "demo" / "room.jpg")
+
+
+def test_a_folder_of_16_bit_images_is_listed_once(tmp_path, monkeypatch):
+    names = ["".join(letters) for letters in itertools.permutations("abcd")]
+    for name in names:
+        cv2.imwrite(str(tmp_path / f"{name}.png"), moving(1)[0].astype(np.uint16) * 16)
+    listed, list_files = [], storage.list_files
+    monkeypatch.setattr(storage, "list_files", lambda *it: listed.append(it) or list_files(*it))
+    assert all(read_image(tmp_path / f"{name}.png").max() > 128 for name in names)
+    assert len(listed) == 1

@@ -7,8 +7,10 @@ from functools import partial
 from unittest.mock import MagicMock, patch
 
 import numpy as np
+import pytest
 import torch
 import torch.nn.functional as F
+from repetitions import repetition
 
 import lbm.train
 import moge.train
@@ -324,3 +326,34 @@ def moge_2_heads(seed: int, steps: int = 120) -> dict:
         "normals": [cosine.clamp(max=1).acos().rad2deg().mean().item() for cosine in cosines],
         "scale": scale_errors(points, batch["depth"]),
     }
+
+
+# ------------------------------------------------------------------------------ the test
+
+
+slow = pytest.mark.slow
+
+
+# The largest share of the trivial predictor's error; seeds 0 to 2 stay below these
+@pytest.mark.expensive
+@pytest.mark.parametrize(
+    "train, shares",
+    [
+        pytest.param(stereo_iterations, {"iterations": 0.4}, marks=slow),
+        pytest.param(
+            lbm_from_scratch,
+            {"position": 0.8, "visibility": 0.8, "uncertainty": 0.8},
+            marks=slow,
+        ),
+        pytest.param(lbm_second_layer, {"second layer": 0.3}, marks=slow),
+        (pi3_confidence, {"confidence": 0.3}),
+        pytest.param(pi3x_scale, {"scale": 0.75}, marks=repetition),
+        pytest.param(moge_2_heads, {"normals": 0.6, "scale": 0.6}, marks=repetition),
+    ],
+    ids=lambda value: getattr(value, "__name__", ""),
+)
+def test_training_beats_a_trivial_predictor(train, shares):
+    errors = train(seed=0)
+    for part, share in shares.items():
+        learnt, trivial = errors[part]
+        assert learnt < share * trivial, errors

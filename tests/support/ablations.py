@@ -1,7 +1,7 @@
 """What each part of the included models contributes: their scores with and without it, unrefined,
 on generated scenes that they were not trained on.
 
-python tests/models/ablations.py [SYSTEM ...]
+python tests/support/ablations.py [SYSTEM ...]
 
 It takes 9 minutes on one core of a Xeon. Scores with/without the part; * marks a gain below two
 standard errors. The scenes are not those of docs/results.md: mvdiff has 24 objects of another seed

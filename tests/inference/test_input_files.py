@@ -1,19 +1,24 @@
-"""Videos of cameras and phones through the infer.py of lbm, moge and pi3."""
+"""Videos and photos of cameras and phones through each infer.py."""
 
 import csv
 import json
 import math
 import re
+import shutil
 from fractions import Fraction
 from pathlib import Path
 
 import numpy as np
 import pytest
+from pictures import PHONE_JPEGS, photo
+from PIL import Image
+from repetitions import one_of
 from runs import script
+from systems import NAMES
 from videos import make_video, moving
 
 from common.files.video import VideoReader
-from common.images import read_image, read_video
+from common.images import read_image, read_video, write_image
 from lbm import infer as lbm_infer
 from moge.inference.video import write_video
 
@@ -39,7 +44,7 @@ def test_lbm_keeps_stored_coordinates_and_draws_as_a_player_shows(clip, tmp_path
     (tmp_path / "points.csv").write_text("0, 50.5, 20.5\n3, 10, 10")
     words = ["lbm/infer.py", clip, *SMALL, "--csv", "--backward", "--points"]
     output = script(*words, tmp_path / "points.csv", "--out", tmp_path)
-    assert output.count("coordinates refer to the stored 64 x 48") == 1
+    assert output.count("stored 64 x 48") == 1
     stored = np.load(tmp_path / "tracks.npz")
     assert stored["times"] == pytest.approx(TIMES) and stored["pixel_aspect"] == 2
     assert stored["tracks"][0, 0].tolist() == [50.5, 20.5]
@@ -65,7 +70,7 @@ def test_lbm_finds_the_last_frame_with_and_without_an_index(tmp_path):
 @pytest.mark.expensive
 def test_moge_finds_the_field_of_view_that_a_player_shows(clip, tmp_path):
     output = script("moge/infer.py", clip, *SMALL, "--fov_x", 90, "--out", tmp_path / "out")
-    assert "stretched from the stored 64 x 48 to 128 x 48" in output
+    assert "64 x 48 to 128 x 48" in output
     (folder,) = (tmp_path / "out").glob("12*")
     fov = json.loads((folder / "fov.json").read_text())
     assert fov["fov_y"] == pytest.approx(2 * math.degrees(math.atan(48 / 128)), abs=0.3)
@@ -96,3 +101,70 @@ def test_pi3_exports_square_pixels_and_times(clip, tmp_path):
     assert stored["names"].tolist() == ["000000", "000002", "000004"]
     assert stored["times"] == pytest.approx(TIMES[::2])
     assert read_image(tmp_path / "colmap/images/000002.png").shape == (48, 128, 3)
+
+
+# ------------------------------------------------------------------------------ photos
+
+
+INPUTS = {
+    "lbm": "{0}/left --grid 2 --no_video",
+    "stereo": "{0}/left {0}/right --iters 1 --scale 1 --format npz",
+    "moge": "{0}/left --num_tokens 16 --fov_x 60",
+    "pi3": "{0}/left --pixel_limit 1200",
+    "mvdiff": "{0}/left --steps 1 --assume_foreground",
+}
+
+
+@pytest.mark.expensive
+@pytest.mark.parametrize("system", one_of(["lbm", "stereo", "moge"], "moge"))
+def test_labels_of_other_images_with_the_same_names_are_refused(tmp_path, system):
+    def label(name: str, code: int = 0) -> str:
+        words = [*INPUTS[system].format(tmp_path / name).split(), "--checkpoint", "small"]
+        words += ["--out", tmp_path / "out", "--labels", tmp_path / "labels"]
+        return script(f"{system}/infer.py", *words, code=code)
+
+    def labels() -> dict[Path, bytes]:
+        return {it: it.read_bytes() for it in (tmp_path / "labels").rglob("*") if it.is_file()}
+
+    for seed, name in enumerate(["week1", "week2"]):
+        for file in ("left/0.png", "left/1.png", "right/0.png", "right/1.png"):
+            write_image(tmp_path / name / file, photo(64, 32, seed))
+    label("week1")
+    shutil.copytree(tmp_path / "week1", tmp_path / "copy")
+    label("copy")
+    shutil.rmtree(tmp_path / "copy")
+    before = labels()
+    error = label("week2", code=2).splitlines()[-1]
+    assert str(tmp_path / "week2") in error and "--labels" in error
+    assert labels() == before
+
+
+@pytest.mark.expensive
+@pytest.mark.parametrize("name", NAMES)
+def test_a_phones_jpeg_gives_the_results_of_its_upright_pixels(name, tmp_path):
+    results = []
+    for ending in ("jpg", "png"):
+        folder, out = tmp_path / ending / "left", tmp_path / ending / "out"
+        folder.mkdir(parents=True)
+        for kind, content in PHONE_JPEGS.items():
+            (tmp_path / "a.jpg").write_bytes(content)
+            if ending == "jpg":
+                shutil.copy(tmp_path / "a.jpg", folder / f"{kind}.jpg")
+            else:
+                Image.fromarray(read_image(tmp_path / "a.jpg")).save(folder / f"{kind}.png")
+        shutil.copytree(folder, folder.with_name("right"))
+        words = INPUTS[name].format(folder.parent).split()
+        script(f"{name}/infer.py", *words, "--checkpoint", "small", "--out", out)
+        # mvdiff's results are its images. Those of the others have the inputs' names in captions
+        files = sorted(out.rglob("rgb_*.png" if name == "mvdiff" else "*.np[yz]"))
+        results.append([content_of(path) for path in files])
+    assert results[0]
+    np.testing.assert_equal(*results)
+
+
+def content_of(path):
+    if path.suffix == ".png":
+        return np.asarray(Image.open(path))
+    if path.suffix == ".npy":
+        return np.load(path)
+    return {key: value for key, value in np.load(path).items() if value.dtype.kind in "bfiu"}

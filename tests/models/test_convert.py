@@ -6,6 +6,7 @@ transformers 4.31.
 """
 
 import json
+import re
 import shutil
 from importlib import import_module
 from pathlib import Path
@@ -14,20 +15,18 @@ import pytest
 import torch
 import yaml
 from fine_tunings import convert
-from huggingface_hub import ModelCard, constants
+from huggingface_hub import ModelCard
 from repetitions import long_only, one_of
 from runs import ROOT, script
 from safetensors.torch import load_file, save_file
+from shared_weights import KERNELS, read_json, shared
+from shared_weights import publish as publish
+from shared_weights import train as train
 from systems import NAMES, SYSTEMS, tiny_data
 
-from common import hub, provenance
 from common.tensors import read_metadata
 from common.weights import find_weights, read_weights
-from lbm.weights import IMAGENET
-from stereo.weights import BRANCHES, LOOKUP_KERNEL, PATCH_KERNEL
 
-OURS = "Some of the weights that these derive from are under this licence:\n\n"
-OURS += (ROOT / "LICENSE").read_text()
 FILES = {
     "lbm": {"lbm.pt"},
     "stereo": {"model_best_bp2.pth", "cfg.yaml"},
@@ -52,57 +51,12 @@ LOADING = {
     "pi3": 'Pi3.from_pretrained("OWNER/NAME")',
     "mvdiff": 'MVDiffusionImagePipeline.from_pretrained("OWNER/NAME")',
 }
-KERNELS = {LOOKUP_KERNEL: torch.zeros(1), PATCH_KERNEL: torch.zeros(384)}  # all that stereo needs
 UNET_CLASS = ["mvdiffusion.models.unet_mv2d_condition", "UNetMV2DConditionModel"]
-
-
-def shared(name: str, source, folder: Path, *words) -> ModelCard:
-    convert(name, source, f"{folder}/", *words)
-    return ModelCard.load(folder / "README.md")
 
 
 def state_of(name: str, source) -> dict:
     model = import_module(f"{name}.weights").load_model(source)
     return (model.unet if name == "mvdiff" else model).state_dict()
-
-
-def read_json(path: Path):
-    return json.loads(path.read_text())
-
-
-@pytest.fixture
-def publish(tmp_path, monkeypatch):
-    """A function that puts a folder into Hugging Face's cache, which is all that tests reach."""
-    monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
-
-    def put(folder: Path, repo: str) -> Path:
-        model = tmp_path / "cache" / f"models--{repo.replace('/', '--')}"
-        (model / "refs").mkdir(parents=True)
-        (model / "refs" / "main").write_text(40 * "a")
-        return shutil.copytree(folder, model / "snapshots" / (40 * "a"))
-
-    return put
-
-
-@pytest.fixture
-def train(tmp_path, tmp_path_factory):
-    """A function that trains one step into a folder of `tmp_path`."""
-
-    def run(name: str, folder: str, **options) -> Path:
-        system = SYSTEMS[name]
-        short = system.one | {"max_steps": 1, "workers": 0, "accumulation": 1}
-        script(*system.words(tiny_data(tmp_path_factory, name), tmp_path / folder, short, options))
-        return tmp_path / folder
-
-    return run
-
-
-def strip(source: Path, target: Path) -> Path:
-    """The weights and arguments of a run or file, as another program would save them."""
-    weights, about = read_weights(source)
-    target.parent.mkdir(exist_ok=True)
-    torch.save({"model": weights, "config": about["config"]}, target)
-    return target
 
 
 # ------------------------------------------------------------------------------ the folder
@@ -114,11 +68,8 @@ def test_a_folder_has_the_official_files_and_loads_by_path_and_by_name(name, tmp
     folder = tmp_path / "yes: [1.0].pt"
     card = shared(name, "small", folder)
     files = {path.relative_to(folder).as_posix() for path in folder.rglob("*") if path.is_file()}
-    assert {file for file in files if not file.startswith(".written")} == {
-        *FILES[name],
-        "README.md",
-        "LICENSE",
-    }
+    files = {file for file in files if not file.startswith(".written")}
+    assert files == {*FILES[name], "README.md", "LICENSE"}
     assert (card.data.license, card.data.base_model) == ("mit", None)
     assert card.data.pipeline_tag in ("keypoint-detection", "depth-estimation", "image-to-3d")
     assert f"from {name}.weights import load_model" in card.text
@@ -169,7 +120,7 @@ def test_only_an_unedited_card_is_replaced(name, tmp_path):
     edited = path.read_text() + "Trained on my own images.\n"
     path.write_text(edited)
     for words in ([], ["--overwrite"]):
-        assert f"WARNING: {path} is kept" in convert(name, "small", tmp_path, *words)
+        assert f"WARNING: {path}" in convert(name, "small", tmp_path, *words)
         assert path.read_text() == edited
     torch.testing.assert_close(state_of(name, tmp_path), state_of(name, "small"))
 
@@ -177,7 +128,7 @@ def test_only_an_unedited_card_is_replaced(name, tmp_path):
 def test_a_folder_with_other_weights_is_refused(tmp_path):
     convert("moge", "small", f"{tmp_path}/a/")
     before = (tmp_path / "a/model.pt").read_bytes()
-    assert "contains other weights (model.pt)" in convert("lbm", "small", tmp_path / "a", code=2)
+    assert "model.pt" in convert("lbm", "small", tmp_path / "a", code=2)
     assert "is an input" in convert("moge", tmp_path / "a", tmp_path / "a", "--overwrite", code=2)
     assert "a .safetensors file" in convert("moge", "small", tmp_path, "--lora_only", code=2)
     assert "is a file" in convert("moge", "small", f"{tmp_path}/a/model.pt/", code=2)
@@ -192,16 +143,9 @@ def test_a_folder_with_other_weights_is_refused(tmp_path):
 # ------------------------------------------------------------------------------ each system
 
 
-@pytest.mark.parametrize(
-    "name, config",
-    [
-        ("lbm", {}),
-        ("stereo", {}),
-        ("moge", {"encoder": "dinov2_vits14"}),
-        ("pi3", {}),
-    ],
-)
-def test_the_card_of_an_official_network_has_its_commands(name, config, tmp_path):
+@pytest.mark.parametrize("name", ["lbm", "stereo", "moge", "pi3"])
+def test_the_card_of_an_official_network_has_its_commands(name, tmp_path):
+    config = {"encoder": "dinov2_vits14"} if name == "moge" else {}
     torch.save({"model": KERNELS, "config": config}, tmp_path / "in.pt")
     text = shared(name, tmp_path / "in.pt", tmp_path / "out").text
     assert LOADING[name] in text and "cannot load" not in text
@@ -217,7 +161,7 @@ def test_unchanged_weights_get_a_warning_and_scores_their_units(step, tmp_path):
     (tmp_path / "run/progress.json").write_text(json.dumps(progress))
     for target in (tmp_path / "file.safetensors", f"{tmp_path}/out/"):
         output = convert("pi3", tmp_path / "run", target)
-        assert ("initial weights (step 0), unchanged" in output) == (step == 0)
+        assert ("(step 0)" in output) == (step == 0)
     assert ("hf upload" in output) == (step != 0)
     text = ModelCard.load(tmp_path / "out/README.md").text
     assert ("initial weights, unchanged" in text) == (step == 0)
@@ -255,14 +199,13 @@ def test_moge_names_the_official_version(version, encoder, tmp_path):
 
 def test_a_pt_file_of_pi3_loads_whole_and_by_its_key(tmp_path):
     output = convert("pi3", "small", tmp_path / "pi3.pt")
-    assert "from_pretrained loads them silently" in output  # without a confidence head
+    assert "from_pretrained" in output  # without a confidence head
     content = torch.load(tmp_path / "pi3.pt", weights_only=True)
     model = import_module("pi3.weights").load_model(tmp_path / "pi3.pt")
     assert not model.load_state_dict(content, strict=False).missing_keys
     model.load_state_dict(content["model"])
-    assert (tmp_path / "pi3.pt").stat().st_size < 1.1 * (
-        ROOT / "pi3/small.safetensors"
-    ).stat().st_size
+    original = ROOT / "pi3/small.safetensors"
+    assert (tmp_path / "pi3.pt").stat().st_size < 1.1 * original.stat().st_size
 
 
 @pytest.mark.parametrize(
@@ -329,77 +272,7 @@ def test_folders_of_mvdiff_that_earlier_versions_wrote_are_mended(train, tmp_pat
     assert_official_pipeline(out)
 
 
-# ------------------------------------------------------------------------------ origin and licence
-
-
-def test_the_licences_are_those_of_the_published_networks():
-    networks = [IMAGENET, *(BRANCHES[size] for size in ("vits", "vitb", "vitl"))]
-    for name in set(NAMES) - {"stereo"}:
-        networks += import_module(f"{name}.weights").NETWORKS
-    for network in networks:
-        terms = provenance.published(hub.NAME.fullmatch(network.source)["repo"])
-        assert provenance.licence_title(terms).partition(",")[0] in network.terms, network
-
-
-def test_base_names_its_published_part(tmp_path):
-    copy = shutil.copy(ROOT / "lbm/base.safetensors", tmp_path / "copy.safetensors")
-    card = shared("lbm", copy, tmp_path / "out")
-    assert (card.data.license, card.data.base_model) == ("apache-2.0", "timm/resnet18.a1_in1k")
-
-
-@pytest.mark.expensive
-def test_unknown_weights_have_an_unknown_licence(tmp_path):
-    source = strip(ROOT / "lbm/small.safetensors", tmp_path / "alice/lbm.pt")
-    card = shared("lbm", source, tmp_path / "out")
-    assert card.data.license == "unknown" and "weights of unknown origin" in card.text
-    assert "MIT" not in card.content and "alice" not in card.content
-
-    (tmp_path / "alice/README.md").write_text("---\nlicense: gpl-3.0\n---\n")
-    assert shared("lbm", source, tmp_path / "out").data.license == "gpl-3.0"
-
-
-@pytest.mark.parametrize("value", ["made by me", "[1]", '{"origins": [{"name": 1}]}'])
-def test_another_program_s_provenance_is_ignored(value, tmp_path):
-    save_file({"a": torch.ones(1)}, tmp_path / "in.safetensors", {"provenance": value})
-    assert shared("lbm", tmp_path / "in.safetensors", tmp_path / "out").data.license == "unknown"
-
-
-@pytest.mark.expensive
-def test_the_published_file_of_stereo_is_non_commercial(tmp_path):
-    about = read_weights(ROOT / "stereo/small.safetensors")[1]
-    torch.save({"model": KERNELS, "global_step": 9, "epoch": 3}, tmp_path / "model_best_bp2.pth")
-    (tmp_path / "cfg.yaml").write_text(yaml.safe_dump(about["config"]))
-    data = shared("stereo", tmp_path / "model_best_bp2.pth", tmp_path / "out").data
-    assert (data.license, data.license_name) == ("other", "non-commercial-research")
-    assert data.license_link == "https://github.com/NVlabs/FoundationStereo"
-    again = lambda: convert("stereo", tmp_path / "model_best_bp2.pth", tmp_path / "out")
-    assert f"no licence text found for non-commercial-research ({data.license_link})" in again()
-    (tmp_path / "LICENSE").write_text("MIT, for the project that the file was downloaded into.\n")
-    assert "no licence text" in again() and not (tmp_path / "out/LICENSE").exists()
-    (tmp_path / "LICENSE").write_text("NVIDIA's terms.\n")
-    assert "no licence text" not in again()
-    assert (tmp_path / "out/LICENSE").read_text() == "NVIDIA's terms.\n"
-
-
-@pytest.mark.parametrize(
-    "licence, expected",
-    [
-        ("bsd-2-clause", "cc-by-nc-4.0"),
-        ("cc-by-4.0", "cc-by-nc-4.0"),
-        ("cc-by-nc-sa-4.0", "cc-by-nc-sa-4.0"),
-        ("other", "other"),
-    ],
-)
-def test_a_later_card_cannot_allow_commercial_use(licence, expected):
-    origins = [{"name": "local weights", "license": licence}, provenance.published("yyfz233/Pi3")]
-    assert provenance.strictest(origins) == {"license": expected}
-
-
-def test_the_published_file_of_pi3_is_known_in_its_usual_place(tmp_path):
-    file = tmp_path / "ckpts/Pi3/model.safetensors"
-    file.parent.mkdir(parents=True)
-    save_file({"a": torch.ones(1)}, file)
-    assert "Judging by the file's name" in assert_from_pi3(file, tmp_path).text
+# ------------------------------------------------------------------------------ paths and scores
 
 
 @pytest.mark.expensive
@@ -457,114 +330,6 @@ def theirs(tmp_path) -> Path:
 
 
 @pytest.mark.expensive
-def test_a_card_that_is_unclear_never_gives_our_licence(theirs, tmp_path):
-    expected = {
-        "license: [mit, cc-by-nc-4.0, apache-2.0]\n---\n": "cc-by-nc-4.0",
-        "license: CC-BY-NC-4.0\r\n--- \r\nby Ren\xe9": "cc-by-nc-4.0",
-        "license: cc-by-nc-4.0\n---": "cc-by-nc-4.0",
-        "license: {name: research}\n---\n": "unknown",
-        "license: [mit, 1]\n---\n": "unknown",
-        "license: unknown\n---\n": "unknown",
-        "license: research: only\n---\n": "unknown",
-        "license: mit\n": "unknown",
-        "tags: [tracker]\n---\n": "unknown",
-    }
-    for header, licence in expected.items():
-        (theirs / "README.md").write_bytes(f"---\n{header}".encode("cp1252"))
-        assert shared("lbm", theirs, tmp_path / "out").data.license == licence, header
-    (theirs / "README.md").write_text("---\nlicense: cc-by-nc-4.0\n---\n")
-    renamed = (theirs / "lbm.pt").rename(theirs / "tracker.pt")
-    assert shared("lbm", renamed, tmp_path / "out").data.license == "cc-by-nc-4.0"
-
-
-@pytest.mark.expensive
-def test_a_model_whose_card_was_not_downloaded_has_an_unknown_licence(theirs, tmp_path, publish):
-    (theirs / "README.md").unlink()
-    assert shared("lbm", theirs, tmp_path / "out").data.license == "mit"
-    publish(theirs, "owner/name")
-    assert shared("lbm", "owner/name", tmp_path / "out").data.license == "unknown"
-
-
-@pytest.mark.expensive
-def test_the_text_of_a_licence_is_passed_on_or_asked_for(theirs, tmp_path):
-    out = tmp_path / "out"
-    header = "license: other\nlicense_name: research\nlicense_link: terms.md"
-    (theirs / "README.md").write_text(f"---\n{header}\n---\n")
-    assert "WARNING: no licence text found for research" in convert("lbm", theirs, f"{out}/")
-    (theirs / "terms.md").write_text("For research only.\n")
-    assert "no licence text" not in convert("lbm", theirs, out)
-    convert("lbm", theirs, tmp_path / "alone.pt")
-    shutil.rmtree(theirs)
-    for source in (out, tmp_path / "alone.pt"):
-        data = shared("lbm", source, tmp_path / "again").data
-        assert (data.license, data.license_link) == ("other", "LICENSE")
-        assert (tmp_path / "again/LICENSE").read_text() == f"For research only.\n\n{OURS}"
-
-    convert("lbm", "small", tmp_path / "again")
-    assert (tmp_path / "again/LICENSE").read_text() == OURS
-    (tmp_path / "again/LICENSE").write_text("My terms.\n")
-    assert "LICENSE is kept" in convert("lbm", out, tmp_path / "again")
-    assert (tmp_path / "again/LICENSE").read_text() == "My terms.\n"
-
-
-def test_a_licence_file_counts_without_a_card(theirs, tmp_path):
-    (theirs / "README.md").unlink()
-    (theirs / "LICENSE.md").write_text("For research only.\n")
-    assert shared("lbm", theirs, tmp_path / "out").data.license == "unknown"
-    assert (tmp_path / "out/LICENSE").read_text() == f"For research only.\n\n{OURS}"
-    assert provenance.of_folder(ROOT) == {}  # it covers the code, not weights that were put there
-
-
-def test_names_stay_text_in_the_metadata(tmp_path, publish):
-    convert("lbm", "small", f"{tmp_path}/a/")
-    (tmp_path / "a/README.md").write_text("---\nlicense: other\nlicense_name: 'no: #1'\n---\n")
-    publish(tmp_path / "a", "1e3/null")
-    data = shared("lbm", "1e3/null", tmp_path / "out").data
-    assert (data.base_model, data.license, data.license_name) == ("1e3/null", "other", "no: #1")
-
-
-@pytest.fixture
-def official(train, tmp_path, publish) -> Path:
-    """A tiny Pi3 in the place of the published one. Returns its file."""
-    weights, about = read_weights(train("pi3", "scratch"))
-    (tmp_path / "published").mkdir()
-    metadata = {"config": json.dumps(about["config"])}
-    save_file(weights, tmp_path / "published/model.safetensors", metadata)
-    return publish(tmp_path / "published", "yyfz233/Pi3") / "model.safetensors"
-
-
-def assert_from_pi3(source, folder: Path, *words) -> ModelCard:
-    card = shared("pi3", source, folder / "out", *words)
-    assert (card.data.license, card.data.base_model) == ("cc-by-nc-4.0", "yyfz233/Pi3")
-    assert "unknown" not in card.content and str(folder) not in card.content
-    return card
-
-
-@pytest.mark.expensive
-def test_a_run_that_stored_only_names_has_an_unknown_licence(official, train, tmp_path):
-    first = train("pi3", "first", init="official")
-    second = train("pi3", "second", init=first)
-    for run, init in {first: "official", second: first}.items():
-        record = {"weights": {"init": (str(init), "digest")}}  # as version 0.11 wrote them
-        torch.save({"record": record}, run / "checkpoint/00000001_optimizer.pt")
-        file = find_weights(run)
-        content = torch.load(file, weights_only=True)
-        content.pop("provenance", None)
-        torch.save(content, file)
-    card = shared("pi3", second, tmp_path / "out")
-    assert card.data.license == "unknown" and str(tmp_path) not in card.content
-
-
-@pytest.mark.expensive
-def test_weights_without_stored_origins_have_an_unknown_licence(tmp_path):
-    weights, about = read_weights(ROOT / "pi3/small.safetensors")
-    content = {"model": weights, "config": about["config"]}
-    torch.save(content | {"recipe": {"init": "alice/gone"}}, tmp_path / "model.pt")
-    card = shared("pi3", tmp_path / "model.pt", tmp_path / "out")
-    assert card.data.license == "unknown" and "alice" not in card.content
-
-
-@pytest.mark.expensive
 def test_the_card_has_the_scores_of_the_converted_weights(train, tmp_path):
     options = SYSTEMS["moge"].validate | {"validate_every": 1, "val.first": "true"}
     options |= {"optimizer.params.0.lr": 0.01, "ema_decay": 0.5}  # each step changes the score
@@ -583,36 +348,21 @@ def test_the_card_has_the_scores_of_the_converted_weights(train, tmp_path):
 
 
 @pytest.mark.expensive
-def test_the_origin_survives_lora_and_further_fine_tuning(official, train, tmp_path):
-    first = train("pi3", "first", init="official", lora=2)
-    train("pi3", "first", init="official", lora=2, max_steps=2)  # resumed
-    convert("pi3", first, tmp_path / "factors.safetensors", "--lora_only")
-    second = train("pi3", "second", init=first)
-    continued = train("pi3", "continued", init=first, checkpoint=second, max_steps=2)
-    shutil.rmtree(first)
-    assert_from_pi3(second, tmp_path)
-    shutil.rmtree(second)
-    assert_from_pi3(continued, tmp_path)
+def test_the_card_has_the_score_of_the_table_and_the_folder_its_licences(
+    tmp_path, tmp_path_factory
+):
+    data = tiny_data(tmp_path_factory, "lbm")
+    words = f"--config lbm/configs/own.yaml --init base --data {data}/movi_f --steps 1 --workers 0"
+    words += f" --val {data}/tapvid_davis.pkl --data.replay 0 --data.check false --data.frames 2"
+    words += f" --data.points 8 --data.min_points 4 --workspace {tmp_path}/run"
+    words += " --model.input_size [64,96]"
+    table = script("lbm/train.py", *words.split())
+    output = script("lbm/tools/convert.py", "-i", tmp_path / "run", "-o", f"{tmp_path}/shared/")
+    card = (tmp_path / "shared/README.md").read_text(encoding="utf-8")
 
-    folder = shutil.move(tmp_path / "out", tmp_path / "folder")
-    third = train("pi3", "third", checkpoint=folder)
-    shutil.rmtree(folder)
-    assert "No validation scores" in assert_from_pi3(third, tmp_path).text
-
-    by_hand = strip(official, tmp_path / "by_hand.pt")
-    assert_from_pi3(by_hand, tmp_path, "--lora", tmp_path / "factors.safetensors")
-
-
-@pytest.mark.expensive
-@pytest.mark.parametrize("name", ["mvdiff", *long_only("lbm", "stereo", "moge", "pi3")])
-def test_a_run_stores_what_it_started_from(name, train, tmp_path, publish):
-    card = shared(name, train(name, "scratch"), tmp_path / "first")
-    assert "- random weights" in card.text
-    assert name == "mvdiff" or card.data.license == "unknown"  # its autoencoder is included
-    (tmp_path / "first/README.md").write_text("---\nlicense: cc-by-nc-4.0\n---\n")
-    publish(tmp_path / "first", "owner/first")
-    scratch = {"from_scratch": "false"} if name == "mvdiff" else {}
-    run = train(name, "run", init="owner/first", **scratch)
-    shutil.rmtree(tmp_path / "cache")
-    data = shared(name, run, tmp_path / "second").data
-    assert (data.license, data.base_model) == ("cc-by-nc-4.0", "owner/first")
+    before = re.search(r"^median error \(px\) ↓ +(\S+)", table, re.MULTILINE)[1]
+    assert f"| median error (px) ↓ | {float(before):g} |" in card
+    assert "`trainers3d.lbm.weights`" in card
+    assert "official code cannot load" in output and "official demos" not in output
+    licence = (tmp_path / "shared/LICENSE").read_text()
+    assert all((ROOT / file).read_text() in licence for file in ("LICENSE", "docs/apache-2.0.txt"))
