@@ -504,3 +504,14 @@ def test_resuming_a_real_training(tmp_path, tmp_path_factory):
     trial = Trial(workspace, [workspace], partial(train, 3), partial(state_of, workspace))
     assert {"best.pt", "start.pt", "00000003.pt"} <= trial.expected.keys()
     trial.fail_each_operation()
+
+
+def test_what_train_py_no_longer_saves_is_kept(train):
+    """As when the user has put an edit aside, whose state would go with the old checkpoints."""
+    train(max_steps=2)
+    rest = Path("run/checkpoint/00000002_optimizer.pt")
+    checkpoint.write(rest, checkpoint.read(rest) | {"critic": torch.ones(3)})
+    assert "critic" in train(max_steps=4, keep_last=1, save_every=1).output
+    train(keep_last=1, save_every=1)
+    assert steps_in("run") == [8] and not Path("run/earlier_2").exists()
+    assert checkpoint.load(Path("run/earlier_1/checkpoint"), 2)["critic"].tolist() == [1, 1, 1]

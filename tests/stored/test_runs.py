@@ -145,6 +145,10 @@ LOAD_CRITIC = """
     critic.load_state_dict(saved["extra"]["critic"][0])
     critic_optimizer.load_state_dict(saved["extra"]["critic_optimizer"][0])
 """
+SAVE_CRITIC = """
+    "critic": critic.state_dict(),
+    "critic_optimizer": critic_optimizer.state_dict(),
+"""
 CRITIC_STEP = """
     points = out["points"].detach().float()
     error = (points - batches[-1]["tracks"]).norm(dim=-1, keepdim=True)
@@ -166,6 +170,7 @@ def test_a_second_network_goes_on(version, system, data, tmp_path, tmp_path_fact
     trainer.after("optimizers = [", CRITIC)
     trainer.before('step = saved["step"]', LOAD_CRITIC)
     trainer.before("step += 1", CRITIC_STEP)
+    trainer.before('"step": step,', SAVE_CRITIC)
     first_step = HERE / "first_step.py"
     output = runs.run(first_step, tmp_path / "next.json", *words, "max_steps=4", cwd=tmp_path)
     assert "resumed at step 2" in output
@@ -176,6 +181,19 @@ def test_a_second_network_goes_on(version, system, data, tmp_path, tmp_path_fact
     for step, tolerance in ROUNDING.items():
         for name, loss in expected["losses"][step].items():
             assert rows[int(step)][name] == pytest.approx(loss, rel=tolerance), (step, name)
+    assert not (home / "run" / "earlier_1").exists()
+
+
+@pytest.mark.expensive
+@pytest.mark.parametrize("system, version", all_stored("extra.tar.xz"))
+def test_a_second_network_outlasts_a_resume_without_the_edit(version, system, data, tmp_path):
+    home = tmp_path / "home"
+    words = stored_run(version, system, data, home, "extra")
+    stored = home / "run/checkpoint/00000002_optimizer.pt"
+    before = stored.read_bytes()
+    runs.script(*words, "max_steps=3", "keep_last=1", "save_every=1")
+    assert not stored.exists()
+    assert (home / "run/earlier_1/checkpoint" / stored.name).read_bytes() == before
 
 
 @pytest.mark.expensive
