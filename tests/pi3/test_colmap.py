@@ -219,3 +219,17 @@ def test_a_colmap_project_from_cameras_npz_has_the_cameras_of_infer_py(tmp_path)
     for name, arrays in {"now": scene, "earlier": earlier}.items():
         colmap.write_project(tmp_path / name, views, images, arrays, colours, 100)
         assert (tmp_path / name / "sparse/0/cameras.bin").read_bytes() == expected
+
+
+def test_small_copies_of_an_earlier_project_do_not_stay_beside_a_new_one(tmp_path):
+    """nerfstudio and gsplat would train on images_2/. COLMAP's database does no harm."""
+    words = ["pi3/infer.py", "demo/walk", "--checkpoint", "small", "--pixel_limit", 5000]
+    words += ["--colmap", "--out", tmp_path]
+    (tmp_path / "colmap/images_2").mkdir(parents=True)
+    (tmp_path / "colmap/images_2/0.jpg").write_text("of another video")
+    (tmp_path / "colmap/database.db").touch()
+    assert "images_2" in script(*words, code=2)
+    script(*words, "--overwrite")
+    assert not (tmp_path / "colmap/images_2").exists()
+    assert (tmp_path / "colmap/.set_aside/1/images_2/0.jpg").read_text() == "of another video"
+    assert (tmp_path / "colmap/database.db").exists()
