@@ -63,7 +63,7 @@ def main() -> None:
     if len(sys.argv) != 4:
         sys.exit(__doc__)
     model, path, out = sys.argv[1:]
-    photo = cv2.imread(path)
+    photo = cv2.imdecode(np.fromfile(path, np.uint8), cv2.IMREAD_COLOR)
     if photo is None:
         sys.exit(f"cannot read {path}")
     points, mask, scale = predict(model, photo)

@@ -39,7 +39,7 @@ def fit_intrinsics(local_points: np.ndarray) -> np.ndarray:
 
 
 def read(path: str) -> np.ndarray:
-    image = cv2.imread(path)
+    image = cv2.imdecode(np.fromfile(path, np.uint8), cv2.IMREAD_COLOR)
     if image is None:
         sys.exit(f"cannot read {path}")
     return image

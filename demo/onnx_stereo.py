@@ -29,7 +29,7 @@ def match(model: str, left: np.ndarray, right: np.ndarray) -> np.ndarray:
 
 
 def read(path: str) -> np.ndarray:
-    image = cv2.imread(path)
+    image = cv2.imdecode(np.fromfile(path, np.uint8), cv2.IMREAD_COLOR)
     if image is None:
         sys.exit(f"cannot read {path}")
     return image
