@@ -334,6 +334,14 @@ def test_raising_keep_within_changes_the_weights_too(train):
     assert table()["best"] == 4 and weight_in("run") == first.weights[4]
 
 
+@pytest.mark.parametrize("new", ["[head]", "[]"])
+def test_best_weights_with_an_untrained_head_name_it_and_the_trained_ones(new):
+    with running(f"init_allow={new}", reference=lambda weight: 1 + (weight != 0)) as run:
+        run.at(10, 9)
+    assert table()["best"] == 0
+    assert ("head" in table()["verdict"] and "run:10" in table()["verdict"]) == (new == "[head]")
+
+
 def test_a_run_that_only_forgets_keeps_the_initial_weights_and_says_so(capsys):
     with running(reference=lambda weight: 1 + (weight != 0)) as run:
         run.at(10, 9)

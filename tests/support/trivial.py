@@ -49,6 +49,7 @@ deterministic: false
 workspace: null
 checkpoint: latest
 init: null
+init_allow: []
 init_section: auto
 lora: null
 seed: 0
