@@ -48,6 +48,24 @@ def test_a_released_run_keeps_its_retention(train):
     assert steps_in("run") == [1, 2, 3, 4, 5, 6]
 
 
+@pytest.mark.parametrize(
+    ("line", "typed", "kept"),
+    [
+        ("keep_every: 4", None, [2, 4, 6, 7]),
+        ("seed: 0", None, [2, 4, 6, 7]),
+        ("seed: 0", 4, [4, 7]),
+    ],
+)
+def test_only_an_argument_lets_a_released_run_keep_fewer_steps(train, line, typed, kept):
+    """The run does not say that an argument has overridden its config."""
+    Path("mine.yaml").write_text(line)
+    options = {"config": "mine.yaml", "save_every": 1, "keep_last": 1}
+    train(**options, keep_every=2, max_steps=5)
+    as_format_1(Path("run"), 5)
+    train(**options, keep_every=typed, max_steps=7)
+    assert steps_in("run") == kept
+
+
 def test_the_average_of_8b84466_is_completed_by_the_frozen_weights(tmp_path):
     state = {"model": {"trained": 1, "frozen": 2}, "ema": {"shadows": {"trained": 3}}}
     state |= {"about": {"format": 1}, "step": 2, "optimizer": {}}

@@ -10,6 +10,7 @@ from labs import SCALE, STEPS, curve, moved, progress, rows
 from labs import lab as lab
 from labs import straight as straight
 from runs import checkpoint, difference
+from trivial_runs import steps_in
 
 pytestmark = pytest.mark.expensive
 every = each("lbm")
@@ -72,13 +73,16 @@ def test_under_autocast_the_same_tensors_learn(lab, straight):
 
 @every
 def test_validating_and_drawing_leave_the_training_alone(name, lab):
-    """Dropout is on again afterwards, and frozen batch norms stay frozen."""
+    """Dropout is on again afterwards, and frozen batch norms stay frozen. A step that is validated
+    is saved too, whatever `save_every` says.
+    """
     short = {"max_steps": 2, "accumulation": 1}
     short |= {"bn": "frozen"} if name in ("lbm", "stereo") else {}
-    busy = {"validate_every": 1, "vis_every": 1, "val.first": "true"}
+    busy = {"validate_every": 1, "vis_every": 1, "val.first": "true", "save_every": 0}
     lab.run("quiet", short, trace=str(lab.folder / "quiet.txt"))
     lab.run("busy", short, lab.system.validate, busy, trace=str(lab.folder / "busy.txt"))
     assert list(progress(lab.folder / "busy")["scores"]) == ["0", "1", "2"]
+    assert steps_in(lab.folder / "busy") == [1, 2]
     assert rows(lab.folder / "busy.txt") == rows(lab.folder / "quiet.txt")
     same_state(lab.folder / "busy", lab.folder / "quiet", 2)
     assert [place for place in moved(lab.folder / "busy", 1, 2) if "running_" in place] == []
