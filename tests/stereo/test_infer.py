@@ -296,3 +296,11 @@ def test_denoising_keeps_the_points_with_enough_neighbours(count):
     points = np.random.default_rng(0).normal(0, 0.05, (500, 3))
     within = cKDTree(points).query_ball_point(points, 0.03, return_length=True)
     assert np.array_equal(_has_neighbours(points, count, 0.03), within > count)
+
+
+@pytest.mark.parametrize("max_disp, is_told", [(128, True), (64, False), (32, False)])
+def test_a_range_beyond_that_of_the_training_is_named(max_disp, is_told, tmp_path):
+    """It makes the disparities of `small` four times as wrong, also those below 64 px."""
+    words = "demo/left.jpg demo/right.jpg --checkpoint small --scale 0.25 --iters 1".split()
+    output = script("stereo/infer.py", *words, "--max_disp", max_disp, "--out", tmp_path)
+    assert (f"--max_disp {max_disp}" in output) == is_told
