@@ -3,7 +3,7 @@
 python demo/onnx_lbm.py lbm.onnx clip.mp4 tracks.npz
 """
 
-import sys
+import argparse
 
 import av
 import numpy as np
@@ -40,11 +40,13 @@ def track(model: str, video: str, points: np.ndarray) -> tuple[np.ndarray, np.nd
 
 
 def main() -> None:
-    if len(sys.argv) != 4:
-        sys.exit(__doc__)
-    model, video, out = sys.argv[1:]
-    tracks, visibility = track(model, video, POINTS)
-    np.savez(out, tracks=tracks, visibility=visibility)
+    parser = argparse.ArgumentParser(usage=__doc__)
+    parser.add_argument("model")
+    parser.add_argument("video")
+    parser.add_argument("out")
+    args = parser.parse_args()
+    tracks, visibility = track(args.model, args.video, POINTS)
+    np.savez(args.out, tracks=tracks, visibility=visibility)
 
 
 if __name__ == "__main__":

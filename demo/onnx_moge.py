@@ -7,6 +7,7 @@ that project each point onto its pixel: (u, v) = focal * (x, y) / (z + shift), w
 from the centre of the image. Depth is then (z + shift) * metric_scale.
 """
 
+import argparse
 import json
 import math
 import sys
@@ -60,19 +61,21 @@ def fit_camera(points: np.ndarray, mask: np.ndarray) -> tuple[float, float]:
 
 
 def main() -> None:
-    if len(sys.argv) != 4:
-        sys.exit(__doc__)
-    model, path, out = sys.argv[1:]
-    photo = cv2.imdecode(np.fromfile(path, np.uint8), cv2.IMREAD_COLOR)
+    parser = argparse.ArgumentParser(usage=__doc__)
+    parser.add_argument("model")
+    parser.add_argument("photo")
+    parser.add_argument("out")
+    args = parser.parse_args()
+    photo = cv2.imdecode(np.fromfile(args.photo, np.uint8), cv2.IMREAD_COLOR)
     if photo is None:
-        sys.exit(f"cannot read {path}")
-    points, mask, scale = predict(model, photo)
+        sys.exit(f"cannot read {args.photo}")
+    points, mask, scale = predict(args.model, photo)
     focal, shift = fit_camera(points, mask)
     depth = (points[..., 2] + shift) * scale  # metres, or up to scale
     depth[~mask | (depth <= 0)] = np.inf
     height, width = mask.shape
     intrinsics = np.array([[focal, 0, width / 2], [0, focal, height / 2], [0, 0, 1]])  # pixels
-    np.savez(out, points=points, depth=depth, intrinsics=intrinsics)
+    np.savez(args.out, points=points, depth=depth, intrinsics=intrinsics)
 
 
 if __name__ == "__main__":

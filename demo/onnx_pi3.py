@@ -6,6 +6,7 @@ Give any number of images of one aspect ratio. If the file was exported with --s
 its aspect ratio first, or they are stretched.
 """
 
+import argparse
 import math
 import sys
 
@@ -46,15 +47,19 @@ def read(path: str) -> np.ndarray:
 
 
 def main() -> None:
-    if len(sys.argv) < 4 or not sys.argv[-1].endswith(".npz"):
-        sys.exit(__doc__)
-    model, *paths, out = sys.argv[1:]
-    session = onnxruntime.InferenceSession(model)
-    images = prepare(session, [read(path) for path in paths])
+    parser = argparse.ArgumentParser(usage=__doc__)
+    parser.add_argument("model")
+    parser.add_argument("images", nargs="+")
+    parser.add_argument("out")
+    args = parser.parse_args()
+    if not args.out.endswith(".npz"):
+        parser.error("the last argument is the .npz file to write")
+    session = onnxruntime.InferenceSession(args.model)
+    images = prepare(session, [read(path) for path in args.images])
     outputs = session.run(["points", "local_points", "camera_poses"], {"images": images})
     points, local_points, poses = (np.asarray(value)[0] for value in outputs)
     np.savez(
-        out,
+        args.out,
         images=images,
         points=points,  # (N, h, w, 3), in world coordinates
         depth=local_points[..., 2],  # in the unit of the poses

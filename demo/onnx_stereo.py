@@ -3,6 +3,7 @@
 python demo/onnx_stereo.py stereo.onnx left.png right.png disparity.npz
 """
 
+import argparse
 import sys
 
 import cv2
@@ -36,12 +37,15 @@ def read(path: str) -> np.ndarray:
 
 
 def main() -> None:
-    if len(sys.argv) != 5:
-        sys.exit(__doc__)
-    model, left, right, out = sys.argv[1:]
-    disparity = match(model, read(left), read(right))
+    parser = argparse.ArgumentParser(usage=__doc__)
+    parser.add_argument("model")
+    parser.add_argument("left")
+    parser.add_argument("right")
+    parser.add_argument("out")
+    args = parser.parse_args()
+    disparity = match(args.model, read(args.left), read(args.right))
     depth = FOCAL * BASELINE / disparity.clip(min=1e-3)  # metres
-    np.savez(out, disparity=disparity, depth=depth)
+    np.savez(args.out, disparity=disparity, depth=depth)
 
 
 if __name__ == "__main__":
