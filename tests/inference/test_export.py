@@ -33,7 +33,7 @@ from common.images import read_image, read_video, write_image
 from common.pretrained import ENCODER
 from common.tools import onnx as exporting
 
-EXAMPLES_IMPORT = {"json", "math", "sys", "av", "cv2", "numpy", "onnxruntime"}
+EXAMPLES_IMPORT = {"argparse", "json", "math", "sys", "av", "cv2", "numpy", "onnxruntime"}
 LBM = {
     "input_size": (32, 64),
     "embed_dim": 32,

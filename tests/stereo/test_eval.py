@@ -259,7 +259,9 @@ def test_middlebury_with_all_pairs_other_sizes_or_no_masks(tmp_path, run_benchma
     for number in range(15):
         write_middlebury(tmp_path / f"trainingH/s{number}", 11)
     _, screen = run_benchmark(eval, "middlebury", tmp_path / "trainingH")
-    assert "15 of 15 pairs" in screen and "WARNING" not in screen and "COMPARABLE" not in screen
+    assert "15 of 15 pairs" in screen and "COMPARABLE" not in screen
+    (warning,) = [line for line in screen.splitlines() if "WARNING" in line]
+    assert "--max_disp 416" in warning  # the protocol's range exceeds that of `small`
     write_middlebury(tmp_path / "trainingH/mine", 11)
     (tmp_path / "trainingH/mine/mask0nocc.png").unlink()
     _, screen = run_benchmark(eval, "middlebury", tmp_path / "trainingH")
