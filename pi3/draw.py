@@ -144,7 +144,8 @@ def top_down(
     taken = np.zeros(image.shape[:2], bool)  # by names
     places = np.rint(pixels(poses[:, :3, 3] @ plan)).astype(int).tolist()
     for (x, y), name in zip(places, names, strict=False):
-        width, height = text_width(name, 0.5), 14
+        width = text_width(name, 0.5)
+        height = 14  # of a line at that size
         x, y = max(0, x - width // 2), y + 2 * height
         box = taken[max(0, y - height) : y + 2, x : x + width + 4]
         if not box.any():
