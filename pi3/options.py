@@ -55,6 +55,8 @@ def _translate(cfg: Options) -> None:
     check_choice(cfg, "model.rope_angles", ("float32", "activation"))
     check_choice(cfg, "data.*.metres", SWITCH)
     check_choice(cfg, "data.wai.has_normals", SWITCH)
+    if cfg.model.num_dec_blk_not_to_checkpoint is None:  # typed; a config file's null is skipped
+        cfg.model.num_dec_blk_not_to_checkpoint = cfg.defaults.model.num_dec_blk_not_to_checkpoint
     cfg.workspace = cfg.workspace or f"outputs/{cfg.name}"
     if not cfg.checkpoint or (cfg.checkpoint == "latest" and not cfg.auto_resume):
         cfg.checkpoint = "none"

@@ -212,7 +212,8 @@ def test_every_trainer_takes_null_and_refuses_other_options(name, words, tmp_pat
 @pytest.mark.parametrize("name", ["pi3"])
 def test_pi3_takes_null_for_the_blocks_that_keep_their_activations(name, words, tmp_path):
     runs.script(*words({"model.num_dec_blk_not_to_checkpoint": "null"}))
-    assert steps_in(tmp_path / "run")[-1] == 1
+    runs.script("pi3/train.py", "--config", tmp_path / "run/config.yaml", "max_steps=2")
+    assert steps_in(tmp_path / "run")[-1] == 2
 
 
 @pytest.mark.expensive
