@@ -15,7 +15,6 @@ from stereo_trees import of_right_view, put, random_pair
 
 from common.files import storage
 from common.files.images import write_image
-from stereo import readers
 from stereo.codec import read_disparity
 from stereo.readers import list_pairs, original_names, read_truth, read_views
 from stereo.tools import data as tools
@@ -147,10 +146,10 @@ def test_a_convert_with_nothing_to_do_decodes_nothing_but_repeats_a_fault(tmp_pa
     tools.write_pair(tmp_path / "in", "0", [left, right], [truth / 4])
     convert = lambda: tools.convert(list_pairs(tmp_path / "in"), tmp_path / "out")
     (fault,) = convert()
-    with mock.patch.object(readers, "read_views") as read:
-        assert convert() == [fault] and not read.called
-    tools.write_pair(tmp_path / "in", "0", [left, right], [truth])
-    assert convert() == []
+    with mock.patch("cv2.imdecode", wraps=cv2.imdecode) as decode:
+        assert convert() == [fault] and not decode.called
+        tools.write_pair(tmp_path / "in", "0", [left, right], [truth])
+        assert convert() == [] and decode.called
 
 
 def test_a_pair_that_is_damaged_later_keeps_its_conversion(tmp_path):

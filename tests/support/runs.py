@@ -117,21 +117,6 @@ def script(*words, code: int = 0, cwd: Path = ROOT) -> str:
     return output.getvalue()
 
 
-def run_until_sigterm(workspace: Path, *args) -> str:
-    """Start on one process, send SIGTERM after the first logged step, and return the output;
-    asserts that it has saved.
-    """
-    path = workspace / "metrics.jsonl"
-    with tempfile.TemporaryDirectory() as folder:
-        process = forks.start(*args, output=Path(folder) / "output")
-        while not (path.exists() and path.read_text()):
-            assert process.running(wait=0.01), process.output()
-        os.kill(process.pid, signal.SIGTERM)
-        output = process.end(128 + signal.SIGTERM, timeout=180)
-    assert "saved at step" in output, output[-4000:]
-    return output
-
-
 def once(tmp_path_factory, name: str, make) -> Path:
     """The folder that make(folder) has filled; made once for all test processes. Tests only read
     it.
