@@ -6,7 +6,8 @@
 # The first call installs Wine (as root, or by sudo), and 2 GB into $WINE_PYTHON. It needs micromamba.
 set -euo pipefail
 home=${WINE_PYTHON:-${XDG_CACHE_HOME:-$HOME/.cache}/wine_python}
-requirements=$(cd "$(dirname "$0")/../.." && pwd)/requirements.txt
+root=$(cd "$(dirname "$0")/../.." && pwd)
+requirements=$root/requirements.txt
 export WINEPREFIX=$home/wine
 export WINEDEBUG=-all
 export WINEDLLOVERRIDES="mscoree=;mshtml=;winemenubuilder.exe=;winedbg.exe="  # no downloads or dialogs
@@ -32,10 +33,10 @@ install_python() {
     rm -rf "$home/mamba"
 
     # uv resolves for another system; pip would evaluate the requirements' markers for this one
-    python3 -m pip install --quiet --upgrade --target "$home/uv" uv
+    python3 -m pip install --quiet --upgrade --target "$home/uv" uv -c "$root/constraints.txt"
     local constraints  # pip's, if it has any
     constraints=$(python3 -m pip config list | grep -m1 "^global.constraint=" | cut -d "'" -f 2 || true)
-    "$home/uv/bin/uv" pip install --quiet --no-cache --native-tls --only-binary :all: \
+    "$home/uv/bin/uv" pip install --quiet --no-cache --system-certs --only-binary :all: \
         --python python3 --python-version 3.11 --python-platform x86_64-pc-windows-msvc \
         --target "$home/python/Lib/site-packages" -r "$requirements" ${constraints:+-c "$constraints"}
 
