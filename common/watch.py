@@ -80,7 +80,11 @@ def _watch(timeout: float | None, launcher: int, ended: threading.Event) -> None
             launcher = os.getppid()
             os.kill(os.getpid(), signal.SIGTERM)
         idle = mark["idle"]
-        if idle is None or not timeout or (idle and _is_excused()):
+        if idle is None or not timeout:
+            continue
+        # As seldom as possible: to read the frames of a thread in torch.compile can crash Python
+        if idle > timeout / 2 and _is_excused():
+            mark["idle"] = 0
             continue
         mark["idle"] = idle + 1
         if idle > timeout:

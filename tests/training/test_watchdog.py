@@ -52,6 +52,17 @@ print("still running", flush=True)
     assert "still running" not in runs.run("-c", code, code=1)
 
 
+def test_a_short_pause_is_not_looked_into(monkeypatch):
+    """To read the frames of a thread that is in torch.compile can crash Python."""
+    looks = []
+    monkeypatch.setattr("sys._current_frames", lambda: looks.append(1) or {})
+    with watch.watchdog(600):
+        watch.at(0, "training")
+        while watch.mark["idle"] < 2:
+            time.sleep(0.05)
+    assert not looks
+
+
 @each("pi3")
 def test_the_watchdog_waits_for_the_first_step(lab, monkeypatch):
     """Also after the data has been checked, and the initial weights have been validated. Until
