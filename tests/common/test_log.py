@@ -277,9 +277,8 @@ print("from elsewhere", flush=True)
 def test_logs_go_on_after_the_disk_was_full_twice(tmp_path):
     runs.run("-c", START + FULL_DISK, tmp_path)
     with_room = {*range(1, 5), *range(15, 20), *range(25, 31)}
-    steps = [row["loss"] for row in lines(tmp_path)]  # no line is cut short
-    assert steps == sorted(set(steps)) and with_room <= set(steps) < set(range(1, 31))
-    assert {f"line {step}" for step in with_room} <= set(texts(tmp_path))
+    assert [row["loss"] for row in lines(tmp_path)] == [*range(1, 31)]
+    assert {f"line {step}" for step in range(1, 31)} <= set(texts(tmp_path))
     events = accumulated(tmp_path / "tb")
     assert with_room <= {event.step for event in events.Scalars("loss")}
     assert {4, 15, 19, 25, 30} <= {event.step for event in events.Images("x")}
