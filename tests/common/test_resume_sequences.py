@@ -329,6 +329,11 @@ def test_sequences_of_five_commands(first, home):
         play(seed, home)
 
 
+@pytest.mark.parametrize("seed", [1317, 1915])
+def test_a_changed_run_trains_although_new_scores_use_up_its_patience(seed, home):
+    play(seed, home, commands=10)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("first", range(1000, 2000, 250))
 def test_sequences_of_ten_commands(first, home):
