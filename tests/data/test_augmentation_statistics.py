@@ -1072,7 +1072,7 @@ def test_pi3_window_of_a_wide_frame_is_at_either_end_in_a_sixth_of_the_samples()
 @pytest.mark.parametrize(("file", "images"), list(zip(STAGES, (64, 64, 24, 48, 24), strict=True)))
 def test_pi3_number_of_views_and_size_of_a_step(watch, file, images):
     cfg = config_of(pi3.train, file)
-    records = watch.read(lambda step: next(pi3_dataset.plan(cfg, step, step + 1)), range(128))
+    records = watch.read(lambda step: next(pi3_dataset.plan(cfg, step)), range(128))
 
     _, views, widths, heights = np.array([record.sample[0] for record in records]).T
     assert_integers(views, 2, 24)
@@ -1092,7 +1092,7 @@ def test_pi3_a_limited_number_of_sizes_is_drawn_for_each_epoch(watch):
     cfg = config_of(pi3.train, "train_pi3_highres.yaml", "data.num_resolution=4")
     watch.on(sampling, "random_sizes")
     steps = [800 * epoch + step for epoch in range(128) for step in (0, 799)]
-    records = watch.read(lambda step: next(pi3_dataset.plan(cfg, step, step + 1)), steps)
+    records = watch.read(lambda step: next(pi3_dataset.plan(cfg, step)), steps)
 
     sizes = np.array([call.result for call in records.calls("random_sizes")])
     width, height = sizes[::2].T

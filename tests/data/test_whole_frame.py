@@ -68,7 +68,7 @@ def opened(system: str, folder: Path, items: list[tuple], options: str, config="
 
 
 def batches(system: str, cfg, dataset, steps: int) -> list[list[dict]]:
-    keys = plan(cfg, 0, steps) if system == "pi3" else dataset.plan(cfg, 0)
+    keys = plan(cfg, 0) if system == "pi3" else dataset.plan(cfg, 0)
     return [[dataset.read(key) for key in it] for it in islice(keys, steps * cfg.accumulation)]
 
 

@@ -1,5 +1,6 @@
 """pi3/training/compiling.py: the first steps' graphs suffice, and agree with eager code."""
 
+from itertools import islice
 from types import SimpleNamespace
 
 import pytest
@@ -99,7 +100,7 @@ def test_no_new_graph_after_ten_steps(recipe, monkeypatch):
     counter = CompileCounter()
     graphs = []
     with torch.compiler.set_stance(force_backend=counter):
-        for keys in plan(cfg, 0, 60):
+        for keys in islice(plan(cfg, 0), 60 * cfg.accumulation):
             _, views, width, height = keys[0]
             images = torch.zeros(len(keys), views, 3, height, width)
             h, w = height // 14, width // 14

@@ -152,7 +152,8 @@ def test_an_own_loader_and_scheduler_log_draw_and_resume(trainer):
     trainer.before('step = saved["step"]', resume)
     trainer.after("step += 1", "scheduler.step()")
 
-    state = train_and_resume(trainer, {"vis_every": 3})
+    drawn = {"val.train_objects": 1} if trainer.name == "mvdiff" else {}  # it draws no batch
+    state = train_and_resume(trainer, {"vis_every": 3}, drawn)
     for group in state["optimizers"][0]["param_groups"]:
         assert group["lr"] == group["initial_lr"] / 8
     assert metrics(trainer.project / "resumed")[3]["loss/loss"] > 0
@@ -162,7 +163,7 @@ def test_an_own_loader_and_scheduler_log_draw_and_resume(trainer):
 # ------------------------------------------------------------------------------ skipped batches
 
 
-@each("lbm", repeated=())
+@each("lbm", "pi3", repeated=())
 def test_a_skipped_batch_does_not_shorten_the_run(trainer):
     trainer.before("with Stop()", "unwanted = [False, True]")
     trainer.before("dist.seed_step(", "if unwanted and unwanted.pop(0): continue")
