@@ -13,7 +13,7 @@ from torch import nn
 
 from common import dist, provenance
 from common.checkpoint import State
-from common.weights import find_weights, read_tensors
+from common.weights import find_checkpoint, find_weights, read_tensors
 from common.workspace import Workspace
 
 from ..model import UNet
@@ -80,6 +80,8 @@ class Pipeline:
         """Adds the weights that the workspace stands for: the best, or else the last ones."""
 
         def write() -> None:
+            if not find_checkpoint(self.workspace.checkpoints):  # it has stopped before a step
+                return
             path = find_weights(self.workspace.checkpoints)
             source = path, path.stat().st_mtime_ns
             if source == self._exported:

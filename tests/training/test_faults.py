@@ -93,7 +93,7 @@ def test_small_data_sets_give_all_ranks_the_same_steps(lab, count):
     assert "bad sample" not in output
 
 
-@shared
+@each("pi3", repeated=("mvdiff",))  # which also exports its weights at the end
 def test_broken_samples_are_replaced_counted_and_limited(lab):
     """Cut short, empty and missing; then none that can be read."""
     data = lab.system.pruned(lab.data, lab.folder / "broken", 7)
