@@ -68,7 +68,8 @@ def check(
             fault = f"the tracks do not follow the image: {what}"
             return Finding("", along, fault, proven=proven)
     fault = outside(clip)
-    if not fault and has_evidence and given.share + given.along < POOR:
+    chance = 2 / math.sqrt(max(given.pairs, 1))  # by which few pairs of right tracks may fall short
+    if not fault and has_evidence and given.share + given.along + chance < POOR:
         fault = "the tracks barely follow the image"
     cut_short = f" in the first {LENGTH} frames" if len(frames) > LENGTH else ""
     return Finding("", along, fault, figures=cut_short)
