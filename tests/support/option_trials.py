@@ -173,7 +173,8 @@ class Bench:
         verdict = judge(typed, baseline, trial)
         if verdict[0] == "SILENT" and steps == 2:  # it may act at random, or after a warm-up
             return self.verdicts(words, trial, 3)
-        if verdict[0] == "refused" and "no effect" in verdict[1]:  # files are not checked for this
+        is_idle = re.search("no effect|would be ignored", verdict[1])
+        if verdict[0] == "refused" and is_idle:  # a file may serve other runs too
             return {"typed": verdict}
         in_file = self.with_file(words, changes)
         cfg = self.parse(in_file)
