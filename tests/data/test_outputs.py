@@ -234,6 +234,8 @@ def test_no_weights_that_are_read_and_no_checkpoint_are_an_output(command, start
     assert files_in(tmp_path) == before
 
 
+# 5285555 recorded no file, and these did not record tapvid_davis.pkl
+UNRECORDED_VIDEOS = [("lbm", "93241f1"), ("lbm", "08b5cf4")]
 RESULTS = [(system, "5285555") for system in SETS]
 RESULTS += [(it, stored_by(it, "results.tar.xz")[-1]) for it in ("lbm", "stereo", "pi3")]
 RESULTS += long_only(*(case for case in all_stored("results.tar.xz") if case not in RESULTS))
@@ -250,13 +252,14 @@ def test_folders_of_a_released_version_are_written_again(system, version, start,
         if (system, version) == ("lbm", "5285555"):  # that version refused its own labels, too
             command = command.removesuffix(" --labels {home}/labels")
         code, output = start(command, **paths)
-        if code == 2 and version == "5285555":  # it recorded nothing
+        if code == 2 and (version == "5285555" or (system, version) in UNRECORDED_VIDEOS):
             assert "--overwrite" in output
             code, output = start(command, "--overwrite", **paths)
         assert code in (0, 1), output
     assert before <= files_in(paths["home"]).keys()
     scenes = {"stereo": 3, "moge": 3, "pi3": 1}.get(system, 0)
-    assert len(list(tmp_path.glob("home/out/tb/events*.points"))) == scenes
+    shared = bool(scenes) and version == "93241f1"  # its one file for all scenes stays
+    assert len(list(tmp_path.glob("home/out/tb/events*.points"))) == scenes + shared
 
 
 # ------------------------------------------------------------------------------ nothing lost

@@ -104,6 +104,9 @@ def test_a_run_follows_the_umask_and_resumes_from_read_only_inputs(system, prote
     write_protect(stored)
     command = (stored / "command.txt").read_text().replace("/first", "/run")
     words = surface.filled(command, stored, protected["data"], tmp_path / "out/run")
+    # Two of the stored commands validate on the training data, which a new run refuses
+    words += {"moge": ["val.datasets=[]"], "pi3": ["val.on_training=true"]}.get(system, [])
+    words += ["val.keep=off"] if system == "pi3" else []
     for more in (["max_steps=1"], ["max_steps=2"], ["max_steps=1", "checkpoint=none"]):
         runs.run("-c", AS_USER, *words, *more)
     assert_follows_umask(tmp_path / "out")
