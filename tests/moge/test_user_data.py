@@ -1,5 +1,6 @@
 """user_data.py: a user's class, FILE.py:NAME, wherever moge takes the path of a data set."""
 
+import shutil
 import json
 from pathlib import Path
 
@@ -299,7 +300,9 @@ def test_the_optional_keys(valid, metric, write):
 
 @pytest.mark.slow
 def test_a_million_items_open_without_being_read(file, tmp_path):
-    words = (held_out(f"{file}:Million"), "val.images=2", "data.check=true")
+    other = shutil.copy(file, tmp_path / "other_data.py")
+    words = (held_out(f"{other}:Million"), "val.images=2", "data.check=true")
     output = train(tmp_path / "run", f"{file}:Million", *words)
     assert "1000000 images, median depth" in output
-    assert len((tmp_path / "reads").read_text()) < 200
+    compared = 256 + 32  # held-out and trained items, to find those that are in both
+    assert len((tmp_path / "reads").read_text()) < compared + 200

@@ -37,7 +37,7 @@ def keys_of(words: dict, first: int, last: int) -> list[list[tuple]]:
     for key, value in words.items():
         section, _, name = key.rpartition(".")
         (cfg[section] if section else cfg)[name] = value
-    return list(plan(cfg, first, last))
+    return list(itertools.islice(plan(cfg, first), (last - first) * cfg.accumulation))
 
 
 @pytest.mark.expensive

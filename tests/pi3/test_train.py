@@ -237,7 +237,7 @@ def test_a_run_that_lists_the_mask_token_among_its_parameters_resumes_exactly(ma
 def test_tiny_network_learns_and_compiles(make, scenes, tmp_path):
     """From scratch, on the sequences that it is scored on. Compiled blocks give the same losses."""
     more = [f"data.tartanair.test_root={scenes}", "data.augment=false", "val.samples.tartanair=8"]
-    more += ["epochs=3", "lr=2e-3", "encoder_lr=2e-3", "validate_every=50"]
+    more += ["epochs=3", "lr=2e-3", "encoder_lr=2e-3", "validate_every=50", "val.on_training=true"]
     args = make(tmp_path / "run", *more)
     run(*args, "max_steps=1")
     run(*args, "max_steps=300")

@@ -242,7 +242,7 @@ class TestTwoRanks:
         keys = set()
         for rank in (0, 1):
             monkeypatch.setattr(dist, "rank", lambda rank=rank: rank)
-            plan = pi3.dataset.plan(cfg, 0, 2) if system == "pi3" else data.plan(cfg, 0)
+            plan = pi3.dataset.plan(cfg, 0) if system == "pi3" else data.plan(cfg, 0)
             keys.update(*islice(plan, 4))
         assert len(keys) == 2 * 2 * 2 * 3
 
