@@ -158,6 +158,13 @@ def test_a_run_that_patience_has_ended_is_finished_too(train):
     assert list(train(patience=2, lr=0.1).weights) == [5, 6]
 
 
+def test_a_change_that_dies_before_its_first_step_leaves_the_run_finished(train):
+    train(patience=1)
+    assert train(patience=5, lr=0.1, kill_after=0).was_killed
+    assert "lr" in refusal(train, patience=1, lr=0.2)
+    assert not train(patience=1).weights
+
+
 def test_less_patience_refuses_a_new_rate_if_it_ends_the_run_at_once(train):
     """Its config.yaml would name a rate that no step has had."""
     train(max_steps=6)
