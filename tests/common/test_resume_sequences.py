@@ -323,7 +323,7 @@ def play(seed: int, home: Path, commands: int = 5) -> None:
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("first", [75, 100, *long_only(0, 25, 50, 125, 150, 175)])
+@pytest.mark.parametrize("first", [100, *long_only(0, 25, 50, 75, 125, 150, 175)])
 def test_sequences_of_five_commands(first, home):
     for seed in range(first, first + 25):
         play(seed, home)

@@ -104,7 +104,8 @@ def shown(project: Project) -> dict[str, bytes]:
 
 
 EVERY_FAULT = list(product(ALL, FAULTS))
-QUICK = [(system, "kill") for system in ALL] + [("stereo", "I/O error"), ("lbm", "outage")]
+QUICK = [(system, "kill") for system in ALL if system != "pi3"]  # pi3 writes the most files
+QUICK += [("stereo", "I/O error"), ("lbm", "outage")]
 
 
 @pytest.mark.expensive

@@ -44,7 +44,7 @@ def test_memory_and_files_stay_flat_over_2000_steps(name, lab):
 # ------------------------------------------------------------------------------ data
 
 
-@each("pi3")
+@shared
 def test_a_run_trains_although_dev_shm_holds_no_batch(lab, straight):
     options = {"workers": 1, "max_steps": 1, "timeout": 60}
     output = lab.run("run", lab.system.validate, options, no_shared_memory=True, **FP16)

@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 import torch
 from fine_tunings import fine_tune
-from repetitions import one_of, repetition
+from repetitions import LARGEST, all_but, one_of, repetition
 from runs import checkpoint, log_of, metrics, parts_table, run, script
 from safetensors.torch import save_file
 from short_runs import parse
@@ -185,7 +185,7 @@ def lora_rates(workspace) -> set[float]:
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("name", all_but(NAMES, long=LARGEST))
 def test_lora_learns_at_the_rate_that_it_gets(name, tiny, tmp_path, monkeypatch):
     """Every step has the same batch and dropout. `small` was trained on such data already."""
     monkeypatch.setattr("common.dist.seed_step", lambda seed, step: torch.manual_seed(seed))

@@ -54,7 +54,7 @@ def test_one_process_goes_on_where_it_was(lab, straight):
 
 
 @pytest.mark.expensive
-@each("pi3")
+@each("pi3", repeated=("lbm", "moge"))
 def test_stop_signals_and_resumes_leave_no_trace(lab, straight):
     stop_and_resume(lab, straight, 2, signal.SIGUSR1)
 

@@ -13,6 +13,7 @@ import pytest
 import runs
 from edits import Edited, each, only, same_state
 from labs import lab as lab
+from labs import shared
 from labs import straight as straight
 from repetitions import long_only, one_of, repetition
 from runs import once
@@ -275,7 +276,7 @@ def test_under_nohup_a_hang_up_stops_nothing(lab):
     assert lab.newest("run") == 2
 
 
-@each("pi3")
+@shared
 def test_the_first_process_of_a_container_stops_and_resumes(lab):
     """The kernel spares it every signal without a handler, as if it ignored them. After a kill, the
     next container's process has the number that is in the lock file.

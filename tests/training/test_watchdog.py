@@ -26,7 +26,7 @@ def test_hanging_rank_ends_the_run_by_name(lab):
     assert lab.newest("run") == 2
 
 
-@each("pi3")
+@each("pi3", repeated=("lbm",))
 def test_a_hang_in_the_first_batch_ends_the_run(lab):
     run = lab.start("run", {"timeout": 1, "workers": 1}, hanging_reader=True)
     family = set()
@@ -94,7 +94,7 @@ def test_compiling_does_not_count(lab):
     assert "COMPILED" in lab.run("run", ONE_STEP, slow_compiler=0)
 
 
-@each("pi3")
+@shared
 def test_time_at_the_prompt_of_pdb_does_not_count(lab):
     assert "(Pdb)" in lab.run("run", ONE_STEP, debugger={"step": 0})
     assert lab.newest("run") == 1

@@ -609,10 +609,12 @@ class Write:
 
 CASES = ["first write", "rewrite", "--overwrite", "keep_earlier", "resumed"]
 EVERY_FAULT = [(case, fault) for case in CASES for fault in FAULTS]
+RARE = ["Ctrl-C just after", "Ctrl-C twice", "outage"]
+LONG = [(case, fault) for case, fault in EVERY_FAULT if fault in RARE and case != "--overwrite"]
 
 
 @pytest.mark.parametrize(
-    "case, fault", one_of(EVERY_FAULT, ("--overwrite", "kill"), ("resumed", "I/O error"))
+    "case, fault", one_of(EVERY_FAULT, ("--overwrite", "kill"), ("resumed", "I/O error"), long=LONG)
 )
 def test_a_fault_at_any_operation_of_a_write_is_harmless(case, fault, tmp_path):
     command = Write(case, tmp_path)
@@ -635,7 +637,7 @@ def test_a_fault_at_any_operation_of_a_write_is_harmless(case, fault, tmp_path):
     assert not harms, "\n".join(harms[:5])
 
 
-@pytest.mark.parametrize("fault", one_of(FAULTS, "full disk"))
+@pytest.mark.parametrize("fault", one_of(FAULTS, "full disk", long=RARE))
 def test_a_fault_is_harmless_if_the_results_go_to_a_linked_folder_on_another_disk(
     fault, tmp_path, monkeypatch
 ):
