@@ -3,12 +3,13 @@
 import json
 import shutil
 from contextlib import suppress
+from pathlib import Path
 
 import pytest
 from archives import all_stored, find_archive, stored_by
 from changing_sources import Recordings, start_training
 from repetitions import long_only
-from sources import Project, samples_in, with_systems
+from sources import Project, decoded, samples_in, with_systems
 from sources import project as project
 from systems import NAMES
 
@@ -56,8 +57,11 @@ def test_a_set_of_a_released_version_loses_nothing(system, version, project, tmp
         with pytest.raises(InTheWay, match=r"tapvid_davis\.pkl.*--overwrite"):
             Recordings(system, tmp_path).convert_once(None)
     recordings.convert_once(None)
-    aside = [path.name for path in (project.out / ".set_aside").rglob("*") if path.is_file()]
-    assert [name for name in aside if not name.startswith("tapvid_")] == []
+    aside = {path for path in project.out.glob(".set_aside/**/*") if path.is_file()}
+    for path in aside - set(project.out.glob(".set_aside/**/tapvid_*")):
+        successor = Path(project.out, *path.relative_to(project.out).parts[2:])
+        old, new = path.read_bytes(), successor.read_bytes()
+        assert old != new and decoded(path.name, old) == decoded(path.name, new)  # compressed anew
 
     unpack(project, version).put(7, 0, "other")
     other = (tmp_path / "sources/other").rename(tmp_path / "other")

@@ -183,8 +183,17 @@ class Project:
 
     def lost(self, before: list[dict[str, bytes]]) -> list[str]:
         """The files of these samples that are neither in the set nor set aside."""
-        now = {file for it in samples_in(self.out) + self.set_aside() for file in it.items()}
-        return [file[0] for sample in before for file in sample.items() if file not in now]
+        samples = samples_in(self.out) + self.set_aside()
+        now = {decoded(*file) for sample in samples for file in sample.items()}
+        return [file[0] for it in before for file in it.items() if decoded(*file) not in now]
+
+
+def decoded(name: str, content: bytes) -> tuple:
+    """A file, and a PNG by its pixels: versions of OpenCV compress them differently."""
+    if not (name.endswith(".png") and content):
+        return name, content
+    image = cv2.imdecode(np.frombuffer(content, np.uint8), cv2.IMREAD_UNCHANGED)
+    return (name, content) if image is None else (name, image.shape, image.tobytes())
 
 
 def skip_label_checks(monkeypatch) -> None:
