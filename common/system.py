@@ -6,6 +6,7 @@ do not pin memory. Memory checks assume that half of a Mac's RAM is free.
 
 import ctypes
 import getpass
+import io
 import math
 import os
 import platform
@@ -117,6 +118,16 @@ def print_any_letter() -> None:
         for stream in (sys.stdout, sys.stderr):
             if hasattr(stream, "reconfigure"):
                 stream.reconfigure(encoding="utf-8", errors="backslashreplace")
+
+
+def print_whole_lines() -> None:
+    """Writes each line at once, so that those of several processes do not run into each other.
+
+    torchrun starts `python -u`, where `print` writes its arguments and the line's end one by one.
+    """
+    for stream in (sys.stdout, sys.stderr):
+        if isinstance(stream, io.TextIOWrapper):
+            stream.reconfigure(line_buffering=True, write_through=False)
 
 
 # ------------------------------------------------------------------------------ memory

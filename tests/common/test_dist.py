@@ -121,6 +121,26 @@ def test_torchruns_report_quotes_the_error(line, said, tmp_path):
     assert said in output.partition("Root Cause")[2]
 
 
+@pytest.mark.parametrize("stream", ["stdout", "stderr"])
+def test_lines_that_two_ranks_print_at_once_stay_whole(stream, tmp_path):
+    script = f"""
+        import sys
+        sys.{stream}.reconfigure(write_through=True, line_buffering=False)  # as in python -u
+
+        class Late:
+            def __str__(self):
+                dist.gather(None)  # both ranks have begun their line
+                return "line"
+
+        def main():
+            dist.start(60)
+            print("whole", Late(), file=sys.{stream})
+
+        dist.run(main)
+        """
+    assert torchrun(tmp_path, script).splitlines().count("whole line") == 2
+
+
 def test_the_store_of_rank_0_stays_until_all_have_left(tmp_path):
     script = """
         dist.start(60)
