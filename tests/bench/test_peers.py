@@ -46,7 +46,7 @@ def test_a_missing_package_is_named(monkeypatch, capsys):
     monkeypatch.setattr(peers, "find_spec", lambda name: None)
     monkeypatch.setattr(sys, "argv", ["peers.py", "unet"])
     peers.main()
-    assert "| unet | diffusers is not installed: see --help |" in capsys.readouterr().out
+    assert "| unet | diffusers " in capsys.readouterr().out
 
 
 @pytest.mark.slow

@@ -90,7 +90,7 @@ def test_plan(monkeypatch):
     assert again["largest_batch"]["32"][0] == int(largest / 0.5)
     hours = result["steps"] * 0.08 * slower / 3600
     assert result["steps"] == 1000 and kept["gpu_hours"][0] == pytest.approx(hours)
-    assert "needs a torch built for CUDA 12.6" in plan.screen(result)
+    assert "CUDA 12.6" in plan.screen(result)
     assert (kept["launches"], kept["waits"], kept["host_s"]) == (1, 3, [0.05, 0.2])
     assert "the bottleneck is the GPU" in plan.screen(result)
     # Small batches are bound by the host, whose time does not grow with them

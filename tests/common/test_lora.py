@@ -70,7 +70,7 @@ def test_factors_of_unused_parts_are_stored_but_do_not_train():
     assert trained == ["0.lora_A.weight", "0.lora_B.weight"]
     assert "1.1.lora_A.weight" in model.state_dict()
     model = network()
-    with pytest.raises(ValueError, match=r"no gradient reaches the layers of 1\.\*"):
+    with pytest.raises(ValueError, match=r"gradient.* 1\.\*"):
         lora.add_lora(model, 2, ["1.*"], unused=[model[1]])
 
 

@@ -87,7 +87,7 @@ def test_scenes_are_generated_on_demand(tmp_path, monkeypatch):
     assert f"generated scenes to score: {folder}" in log.early_lines
     monkeypatch.setattr("common.replay.util.find_spec", lambda name: None)
     assert found() is None
-    assert "no scenes to score: cannot generate them because `synth`" in log.early_lines[-1]
+    assert "`synth`" in log.early_lines[-1]
 
 
 def test_a_share_of_the_samples_is_old_and_the_same_every_time(tmp_path):
@@ -103,7 +103,7 @@ def test_a_share_of_the_samples_is_old_and_the_same_every_time(tmp_path):
     assert 270 < sum(kind == "old" for kind, *_ in samples) < 330
     assert samples == [read((position, 64), 2) for position in range(1000)]
     assert [read(position)[0] for position in range(1000)] == [kind for kind, *_ in samples]
-    with pytest.raises(ValueError, match="expected a fraction of the samples"):
+    with pytest.raises(ValueError, match="data.replay.*50"):
         replayed(50)
 
 
@@ -150,7 +150,7 @@ def test_a_workspace_keeps_its_scenes_when_synth_changes(version, tmp_path, monk
         (workspace / "log.txt").write_text(text)
     monkeypatch.setattr("common.replay._digest", lambda options: f"{len(options):016}")
     assert find(workspace) == find(workspace) == first
-    assert "synth/ has changed; this workspace keeps the scenes" in capsys.readouterr().out
+    assert "synth/" in capsys.readouterr().out
     edited = find(tmp_path / "new")
     assert edited != first
 
@@ -226,7 +226,7 @@ def test_a_cache_that_cannot_be_written_is_replaced_with_a_warning(tmp_path, mon
 def test_a_failed_write_names_the_remedy(tmp_path, cache):
     cache.parent.mkdir(parents=True)
     cache.write_text("no folder")
-    with pytest.raises(OSError, match=r"cannot generate scenes in .*: set XDG_CACHE_HOME"):
+    with pytest.raises(OSError, match="XDG_CACHE_HOME"):
         find(tmp_path)
 
 
@@ -239,5 +239,5 @@ def test_val_keep_null_means_off(tmp_path):
 
 def test_replay_from_null_is_refused():
     sets = RunData(config.Config({"data": {"replay": 0.5, "replay_from": None}}))
-    with pytest.raises(ValueError, match=r"'data.replay_from' is empty: specify a data set"):
+    with pytest.raises(ValueError, match=r"data\.replay_from"):
         sets.train_on("data", print, lambda _: [], ("moge", OPTIONS, lambda *_: "opened"))

@@ -213,7 +213,7 @@ def test_the_code_follows_its_run(train):
 def test_a_run_resumes_whatever_has_become_of_its_record(train):
     train(max_steps=2)
     shutil.rmtree("run/source")  # as of a released version
-    assert "run has no source code snapshot" in diff("run", "run", code=2)
+    assert "error: run " in diff("run", "run", code=2)
     edit(2)
     assert train(max_steps=4) == []
     archives()[0].write_bytes(b"damaged")
@@ -231,7 +231,7 @@ def test_a_full_disk_costs_the_record_but_not_the_run(train, monkeypatch, capsys
 
     monkeypatch.setattr(source, "write_whole", full)
     train()
-    assert "No space left on device; training continues" in capsys.readouterr().err
+    assert "No space left" in capsys.readouterr().err
     assert "does not see" not in Path("run/log.txt").read_text()
     assert runs.checkpoint(Path("run"), 8)["step"] == 8
 

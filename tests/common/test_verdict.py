@@ -57,7 +57,7 @@ def test_a_few_bad_scenes_are_named_without_an_order():
 )
 def test_a_set_that_is_half_bad_gets_a_warning(is_bad):
     (line,) = decide(100, lambda item: WRONG if is_bad(item) else RIGHT)
-    assert "of 16 checked samples may be wrong" in line
+    assert line.startswith("WARNING") and " of 16 " in line
 
 
 @pytest.mark.parametrize(

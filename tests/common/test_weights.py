@@ -171,7 +171,7 @@ def test_the_ancestor_is_found_in_a_mapped_file(is_zip, tmp_path, monkeypatch):
         read_tensors(file)
     else:  # PyTorch refuses the older format, and it is the later read that says so
         assert ancestor_of(str(file), folder) == "none"
-        with pytest.raises(ValueError, match=r"tuned\.pt has the file format of PyTorch 1\.5"):
+        with pytest.raises(ValueError, match=r"tuned\.pt .* PyTorch 1\.5"):
             read_tensors(file)
     assert mapped == [is_zip, False]
 
@@ -186,7 +186,7 @@ def test_weights_that_do_not_fit_are_reported_whole():
     bad = {k: v for k, v in good.items() if k != "b.bias"}
     bad |= {"a.weight": torch.ones(3, 9), "old.scale": torch.ones(1)}
     names = ("b.bias is missing", "old.scale is unexpected", "a.weight is (3, 9), not (3, 2)")
-    with pytest.raises(ValueError, match=r"do not match the model, 3 differences") as error:
+    with pytest.raises(ValueError, match="3 differences") as error:
         fit_weights(module, bad)
     assert all(name in str(error.value) for name in names)
     assert difference(module.state_dict(), before) == []

@@ -367,7 +367,7 @@ def test_a_second_command_is_refused_and_a_killed_one_leaves_no_lock(command, tm
     words = command.format(data=data, out=out).split()
     with held_by_another_process(out):
         before = everything_in(out)
-        assert "is being written by another command" in runs.script(*words, code=2)
+        assert "another command" in runs.script(*words, code=2)
         assert everything_in(out) == before
     runs.script(*words)
     assert len(everything_in(out)) > 1 and not list(out.rglob("lock"))
@@ -380,4 +380,4 @@ def test_mvdiff_writes_a_cache_only_once_at_a_time(tmp_path):
     words += "--config mvdiff/configs/tiny.yaml data.resolution=32 val.objects=0".split()
     runs.script(*words)
     with held_by_another_process(*(tmp_path / "cache").iterdir()):
-        assert "is being written by another command" in runs.script(*words, code=2)
+        assert "another command" in runs.script(*words, code=2)

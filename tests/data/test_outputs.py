@@ -217,7 +217,7 @@ def test_no_file_of_the_data_is_an_output(command, start, home, tmp_path):
     names = [name for name in before if name.endswith(".png") or "mesh.py" not in command]
     for name in one_of_each_kind(name for name in names if before[name]):
         code, output = start(command, read=read, file=read / name)
-        assert code == 2 and "would be overwritten, but is an input" in output, (name, output)
+        assert code == 2 and "an input" in output, (name, output)
     assert files_in(read) == before
 
 

@@ -12,7 +12,8 @@ slow = pytest.mark.slow
 def test_a_named_kernel_that_fails_is_refused_when_the_model_loads():
     code = "import sys; sys.modules['mmcv'] = None; from lbm.weights import load_model;"
     code += "load_model('small', 'cuda', msda='mmcv')"
-    assert "ValueError: msda mmcv does not work on cuda:0" in run("-c", code, gpu="h100", code=1)
+    last_line = run("-c", code, gpu="h100", code=1).splitlines()[-1]
+    assert last_line.startswith("ValueError: msda mmcv") and "cuda:0" in last_line
 
 
 @pytest.mark.expensive

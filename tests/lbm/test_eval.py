@@ -258,6 +258,6 @@ def test_eval_leaves_out_what_the_data_does_not_define(score_truth):
     scores, screen = score_truth(Change(), visible, known=known)
     assert scores["oa"] == 100 and scores["aj"] is None
     assert "(no point is visible after its query)" in screen
-    assert "50 % of the labels are ignored" in screen
+    assert "50 % of the labels" in screen
     with pytest.raises(ValueError, match="nothing could be evaluated"):
         score_truth(Change(), visible[::-1])

@@ -148,7 +148,8 @@ def test_the_text_of_a_licence_is_passed_on_or_asked_for(theirs, tmp_path):
     out = tmp_path / "out"
     header = "license: other\nlicense_name: research\nlicense_link: terms.md"
     (theirs / "README.md").write_text(f"---\n{header}\n---\n")
-    assert "no licence text found for research" in convert("lbm", theirs, f"{out}/")
+    output = convert("lbm", theirs, f"{out}/")
+    assert "no licence text" in output and "research" in output
     (theirs / "terms.md").write_text("For research only.\n")
     assert "no licence text" not in convert("lbm", theirs, out)
     convert("lbm", theirs, tmp_path / "alone.pt")

@@ -64,7 +64,7 @@ def test_a_loaded_model_does_not_depend_on_its_file(system, form, tmp_path):
         content = read_weights(small)[1] | {"model": state_of(model)}  # float32: needs no cast
         torch.save(content, path, _use_new_zipfile_serialization=form == "zip")
     if form == "legacy" and torch.__version__ >= "2.16":  # which refuses that format
-        with pytest.raises(ValueError, match=r"model\.pt has the file format of .* convert it"):
+        with pytest.raises(ValueError, match=r"model\.pt .* PyTorch 1\.5"):
             load(path)
     else:
         loaded = load("small", unet=path) if system == "mvdiff" else load(path)

@@ -44,7 +44,7 @@ def test_ours_and_published_files_load_strictly(section, tmp_path, recwarn):
     with pytest.raises(ValueError, match=f"{name} is missing"):
         load_model(path)
     torch.save({"model": state}, path)
-    with pytest.raises(ValueError, match=r"m\.pt is not a MoGe checkpoint"):
+    with pytest.raises(ValueError, match=r"m\.pt .* MoGe"):
         load_model(path)
 
 

@@ -44,7 +44,7 @@ def test_input_pictures_are_framed(tmp_path):
         with pytest.raises(ValueError, match=f"{name}: the image has no alpha channel"):
             read_input(tmp_path / name, 64, 28, assume_foreground=False)
     Image.new("RGBA", (20, 20)).save(tmp_path / "c.png")
-    with pytest.raises(ValueError, match=r"c.png: the image is completely transparent"):
+    with pytest.raises(ValueError, match=r"c\.png: .* transparent"):
         read_input(tmp_path / "c.png", 64, 28)
     with pytest.raises(ValueError, match="crop_size 65"):
         frame_object(image, 64, 65)

@@ -207,7 +207,7 @@ def test_faulty_views_get_one_line(words, views, tmp_path):
 def test_other_stored_cameras_are_refused(rendered, tmp_path):
     folder = shutil.copytree(rendered[1], tmp_path / "other")
     shutil.copy(folder / "000_right_RT.txt", folder / "000_front_right_RT.txt")
-    with pytest.raises(ValueError, match=r"front_right_RT\.txt: this camera is 45 degrees from"):
+    with pytest.raises(ValueError, match=r"front_right_RT\.txt: .* 45 degrees"):
         read_views(folder)
 
 

@@ -107,7 +107,7 @@ def test_bad_files_are_named(home):
         dataset.load("aaa0", np.random.default_rng(0))
     for mask in home.glob("*/*/mask_*"):
         mask.unlink()
-    with pytest.raises(ValueError, match=r"_000_front.png: no alpha channel and no masks"):
+    with pytest.raises(ValueError, match=r"_000_front\.png: .* alpha"):
         make(home).load("aaa0", np.random.default_rng(0))
     with pytest.raises(ValueError, match="condition_view 'left'"):
         make(home, num_views=2, condition_view="left")

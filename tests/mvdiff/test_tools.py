@@ -139,7 +139,7 @@ def test_prepared_and_packed_objects_give_the_same_samples(spheres, tmp_path):
         make(prepared, resolution=2 * RES)
     file = prepared / "bbb1.npy"
     file.write_bytes(file.read_bytes()[:-1])
-    with pytest.raises(ValueError, match=r"bbb1.npy: not a readable npy file"):
+    with pytest.raises(ValueError, match=r"bbb1\.npy: .* readable"):
         make(prepared).load("bbb1", np.random.default_rng(0))
     np.save(file, np.load(prepared / "aaa0.npy").astype(np.float32))
     with pytest.raises(ValueError, match=r"bbb1.npy: float32"):

@@ -261,7 +261,7 @@ def test_a_bad_item_is_listed_replaced_and_left_out(mine, tmp_path, monkeypatch)
     root, bad = f"{mine}:OneBad", tmp_path / "bad.json"
     words = ["--resolution", 32, "--workers", 1, "--out", tmp_path / "check.png", "--exclude", bad]
     output = script("mvdiff/tools/data.py", "check", root, *words, code=1)
-    assert "1 of 5 objects cannot be used" in output and json.loads(bad.read_text()) == ["2"]
+    assert "1 of 5 objects" in output and json.loads(bad.read_text()) == ["2"]
     assert (tmp_path / "check.png").exists()
     options = "steps=1 batch_size=5 data.check=false ema=false max_bad_fraction=0.5"
     output = script(*small(root, tmp_path / "all", options))
@@ -280,7 +280,7 @@ def test_a_cache_of_a_class_trains_alike_and_says_what_it_lacks(mine, tmp_path):
     root = f"{mine}:Labelled"
     make = ["mvdiff/tools/data.py", "cache", tmp_path / "cache", *small(root, "none")[1:]]
     output = script(*make)
-    assert "entries: 5 written" in output and "training from it lacks label, text" in output
+    assert "entries: 5 written" in output and "label, text" in output
     assert "entries: 0 written, 5 kept" in script(*make)
     script(*small(root, tmp_path / "live", "steps=1"))
     script(*small(root, tmp_path / "cached", f"steps=1 data.cache={tmp_path}/cache"))

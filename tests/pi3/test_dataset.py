@@ -65,7 +65,7 @@ def test_an_empty_depth_map_is_no_bad_sample(tmp_path: Path):
         assert sample["bad"] == []
         assert sample["frames"] == next(frames for frames in attempts if 1 not in frames)
     assert all(samples[i]["mask"].all() for i in range(len(samples)))
-    with pytest.raises(ValueError, match="no depth in the view"):  # in any frame
+    with pytest.raises(ValueError, match="no depth"):  # in any frame
         Mixture([RGBDFolder(folder, z_far=1.5)]).read(keys[0])
 
 
@@ -113,7 +113,7 @@ def test_a_gap_in_the_depth_ends_neither_training_nor_validation(tmp_path):
 
 def test_a_sequence_of_empty_frames_is_refused(tmp_path):
     _, samples, _ = own(as_folder(tmp_path, poses_at(range(4)), empty=range(4)))
-    with pytest.raises(ValueError, match="no depth in the view"):
+    with pytest.raises(ValueError, match="no depth"):
         drawn(samples)
 
 

@@ -201,6 +201,6 @@ def test_ignored_depth_and_frames_are_counted(score_room):
     _, _, screen = score_room(Change(), "--width", 112, "--max_depth", 3, "--max_frames", 3)
     share = np.mean([frame.depth >= 3 for frame in invariances.views(Change(), 4)[:3]])
     assert f"{100 * share:.3g} % of the depth is ignored: beyond 3 m" in screen
-    assert "skipped 1 frame after the first 3" in screen
+    assert "skipped 1 frame" in screen and "--max_frames" in screen
     with pytest.raises(ValueError, match="no results for --metrics depth"):
         score_room(Change(), "--width", 112, "--max_depth", 0.1, "--metrics", "depth")

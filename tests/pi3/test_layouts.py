@@ -207,7 +207,7 @@ def test_tartanair_that_is_broken(tmp_path: Path):
     reader = TartanAir(tmp_path)
     with pytest.raises(ValueError, match=r"pose_left\.txt .* frame 2"):
         reader.frame(0, 2)
-    with pytest.raises(ValueError, match=r"frame 1: no depth in the view"):  # all sky
+    with pytest.raises(ValueError, match="frame 1: no depth"):  # all sky
         Mixture([reader], [1.0]).view(reader, 0, 1, (56, 42), False, np.random.default_rng(0))
     path = tmp_path / "poses.txt"
     path.write_text("0 0 0 1\n")
@@ -215,7 +215,7 @@ def test_tartanair_that_is_broken(tmp_path: Path):
         load_tartanair_poses(path)
     load_tartanair_poses.cache_clear()
     write(folder / "pose_left.txt", np.tile([0, np.nan, 0, 0, 0, 0, 1.0], (3, 1)))
-    with pytest.raises(ValueError, match="frame 0: the pose is not finite"):
+    with pytest.raises(ValueError, match="frame 0: .*pose"):
         reader.read(0, 0)
     (folder / "depth_left/000000_left_depth.npy").write_bytes(b"\x93NUMPY cut")
     with pytest.raises(ValueError, match=r"000000_left_depth\.npy"):

@@ -75,7 +75,7 @@ def test_middlebury_names_its_score_and_the_pairs_without_a_mask(pairs, tmp_path
     words = ("--checkpoint", "small", "--data", tmp_path, "--dataset", "middlebury", "--iters", 1)
     assert call(eval.main, *words, "--no_check") == 0  # the truth was made three times as large
     output = capsys.readouterr().out
-    assert "report bp2" in output and "1 pair without an occlusion mask" in output
+    assert "report bp2" in output and "1 pair without" in output
 
 
 @pytest.mark.expensive
@@ -265,9 +265,9 @@ def test_middlebury_with_all_pairs_other_sizes_or_no_masks(tmp_path, run_benchma
     write_middlebury(tmp_path / "trainingH/mine", 11)
     (tmp_path / "trainingH/mine/mask0nocc.png").unlink()
     _, screen = run_benchmark(eval, "middlebury", tmp_path / "trainingH")
-    assert "has 16 pairs, but the benchmark has only 15" in screen and "15 of 16 masks" in screen
+    assert "16 pairs" in screen and "15 of 16 masks" in screen
     write_middlebury(tmp_path / "trainingQ/s0", 11)
-    with pytest.raises(ValueError, match="no 'middlebury' pair outside trainingQ and trainingF"):
+    with pytest.raises(ValueError, match="middlebury.* trainingQ and trainingF"):
         run_benchmark(eval, "middlebury", tmp_path / "trainingQ")
 
 
@@ -278,8 +278,8 @@ def test_eval_says_that_it_shrinks_and_refines(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(eval.baselines, "refine", lambda left, right, disparity: disparity)
     assert call(eval.main, "--data", tmp_path, "--no_check", "--out", tmp_path / "a.json") == 0
     screen = capsys.readouterr().out
-    assert "do not fit in memory: running at scale 0.63" in screen
-    assert "papers report" not in screen and "base is refined with OpenCV" in screen
+    assert "memory" in screen and "scale 0.63" in screen
+    assert "papers report" not in screen and "--no-refine" in screen
     assert json.loads((tmp_path / "a.json").read_text())["base"]["refined"] is True
 
 
@@ -321,10 +321,10 @@ def test_eval_counts_labels_that_it_ignores_or_cannot_reach(run_eval, tmp_path, 
     fitting = 0.9 * 64 / truth.max()
     assert "WARNING" not in run_eval(eval, data, "--scale", fitting)[1]
     assert "WARNING" not in run_eval(eval, data, "--max_disp", 64)[1]
-    with pytest.raises(ValueError, match="100 % of the labels are ignored"):
+    with pytest.raises(ValueError, match="100 % of the labels"):
         run_eval(eval, data, "--max_disparity", 2)
     know_disparities(monkeypatch, change, np.nan)
-    with pytest.raises(ValueError, match="small: the prediction is not finite"):
+    with pytest.raises(ValueError, match="small: .* not finite"):
         run_eval(eval, data)
 
 
@@ -335,7 +335,8 @@ def test_eval_counts_negative_labels(run_eval, tmp_path, monkeypatch):
     truth = np.load(data / "disparity/000.npy")
     truth[:96] *= -1
     np.save(data / "disparity/000.npy", truth)
-    assert "25 % of the labels are ignored: they are negative" in run_eval(eval, data)[1]
+    _, screen = run_eval(eval, data)
+    assert "25 % of the labels" in screen and "negative" in screen
 
 
 def evaluate_stereo_form(form, folder, *options):

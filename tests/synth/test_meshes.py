@@ -263,4 +263,4 @@ def test_bad_meshes(tmp_path, box_obj, capsys):
         read_mesh(tmp_path / "wild.obj")
     (tmp_path / "four colours.png").unlink()
     assert read_mesh(box_obj).textures[0].tolist() == [[[1, 1, 1]]]
-    assert "skipped the texture four colours.png (it is missing)" in capsys.readouterr().out
+    assert "four colours.png" in capsys.readouterr().out

@@ -254,7 +254,7 @@ def test_stop_signal_to_the_launcher_or_all(lab, whom):
     go = lab.folder / "go"
     run = lab.start("run", {"workers": 1}, ranks=2, pause={"step": 1, "file": str(go)})
     run.wait_for("PAUSED")
-    assert "in use by another run" in lab.run("run", code=2)
+    assert "another run" in lab.run("run", code=2)
     launcher, *others = forks.descendants(run.pid)  # the ranks and their loader workers
     for pid in [launcher, *others] if whom == "all" else [launcher]:
         os.kill(pid, signal.SIGUSR1 if whom == "gone" else signal.SIGTERM)

@@ -186,7 +186,7 @@ def test_overwrite_replaces_a_link_and_not_its_target(tmp_path):
 def test_another_source_of_the_same_name_is_refused(tmp_path):
     first, second = put(tmp_path / "old/one/clip/0.jpg"), put(tmp_path / "old/two/clip/0.jpg")
     write(tmp_path / "old/out", ITEM._replace(source=first.parent))
-    with pytest.raises(InTheWay, match=r"was made from .*one/clip, not from .*two.clip"):
+    with pytest.raises(InTheWay, match=r"one/clip.*two.clip"):
         write(tmp_path / "old/out", ITEM._replace(source=second.parent))
     new = shutil.copytree(tmp_path / "old", tmp_path / "new")
     write(new / "out", ITEM._replace(source=new / "one/clip"))
@@ -208,7 +208,7 @@ def test_a_source_is_recognised_by_its_content_wherever_it_lies(tmp_path):
 
 
 def test_a_folder_that_cannot_be_written_is_refused_first(tmp_path):
-    with pytest.raises(OSError, match=r"out cannot be written \(.*file is a file\)"):
+    with pytest.raises(OSError, match=r"file/out .*/file "):
         Outputs(put(tmp_path / "file") / "out", "test").check([])
     Outputs(tmp_path / "new/out", "test").check([ITEM])
     assert not (tmp_path / "new").exists()

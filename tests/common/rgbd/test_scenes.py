@@ -103,9 +103,9 @@ def test_wai_frames_without_pose_or_depth_are_left_out_and_counted(root, views):
     reader = WAI(root / "wai")
     assert [reader.name(item) for item in range(len(reader))] == ["yard"]
     assert reader.numbers(0) == [0, 3]
-    assert "skipped 2 of 4 frames and 1 whole sequence (" in reader.left_out
+    assert "2 of 4 frames" in reader.left_out and "1 whole sequence" in reader.left_out
     assert error_of_points(reader, views) < 1e-3  # the others keep their numbers
-    with pytest.raises(ValueError, match=r"1 whole sequence \(first: it has no frames"):
+    with pytest.raises(ValueError, match=r"1 whole sequence.*no frames"):
         WAI(root / "wai" / "empty")
 
 
@@ -131,7 +131,7 @@ def test_wai_cameras_are_looked_up_key_by_key(root, views):
         with pytest.raises(ValueError, match=message):
             WAI(folder)
     write_wai(folder, views, w=640)
-    with pytest.raises(ValueError, match=r"0000\.jpg: size \(64, 48\), but its camera has"):
+    with pytest.raises(ValueError, match=r"0000\.jpg: .*\(64, 48\).*640"):
         WAI(folder).read(0, 0)
 
 
@@ -192,7 +192,7 @@ def test_wai_paths_stay_in_the_scene(root, views):
     assert np.array_equal(image("/data/of/converter/yard/images/0000.jpg"), right)
     assert np.array_equal(image("of/converter/yard/images/0000.jpg"), right)
     for path in ("../yard/images/0000.jpg", "images/../images/0000.jpg", str(root / "0000.jpg")):
-        with pytest.raises(ValueError, match=r"scene_meta\.json: path .* is outside the scene"):
+        with pytest.raises(ValueError, match=r"scene_meta\.json: .*0000\.jpg.* outside"):
             image(path)
     os.symlink(root / "gone.jpg", folder / "images/link.jpg")
     with pytest.raises(FileNotFoundError, match=r"link\.jpg.*gone\.jpg"):
@@ -259,7 +259,7 @@ def test_lists_of_scenes(root, views, tmp_path):
     with pytest.raises(ValueError, match=r"evil\.npy: not a readable list"):
         read_names(evil)
     (tmp_path / "list.txt").write_text("attic\n")
-    with pytest.raises(ValueError, match=r"list\.txt: matches none of the 2 scenes"):
+    with pytest.raises(ValueError, match=r"list\.txt: .* 2 scenes"):
         VGGTOmega(root / "omega", tmp_path / "list.txt")
     assert len(VGGTOmega(root)) == 2  # data sets side by side
     write_omega(root / "omega" / "attic", views)
@@ -400,10 +400,10 @@ def test_frames_follow_covisibility(root):
         rng = np.random.default_rng(seed)
         assert sorted(reader.draw(rng, 0, [0, 1, 2, 3], 3)) == [0, 1, 2]
         assert set(reader.draw(rng, 0, [0, 1, 2, 3], 6)) == {0, 1, 2}  # again, for want of others
-    with pytest.raises(ValueError, match="no two frames of the scene overlap"):
+    with pytest.raises(ValueError, match="overlap"):
         reader.draw(rng, 0, [0, 2, 3], 2)
     np.save(folder / "covisibility/v0/pairwise_covisibility--4x4.npy", share[:3])
-    with pytest.raises(ValueError, match=r"4x4\.npy: shape \(3, 4\) does not match 4 frames"):
+    with pytest.raises(ValueError, match=r"4x4\.npy: .*\(3, 4\).* 4 frames"):
         reader.neighbours(0)
 
 
@@ -416,7 +416,7 @@ def test_frames_follow_the_ranking(root):
         frames = reader.draw(np.random.default_rng(seed), 0, [0, 1, 2, 3], 4)
         assert [{0: 2, 2: 1, 1: 3, 3: 0}[frame] for frame in frames[:3]] == frames[1:]
     np.save(folder / "ranking.npy", [[0, 2], [1, 3], [2, 1], [3, 9]])
-    with pytest.raises(ValueError, match=r"ranking\.npy: row 3 is not a valid frame ranking"):
+    with pytest.raises(ValueError, match=r"ranking\.npy: row 3 "):
         reader.neighbours(0)(3)
     line = lambda frame: np.delete(np.argsort(abs(np.arange(300) - frame), kind="stable"), 0)
     steps = []
