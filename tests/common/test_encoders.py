@@ -259,7 +259,7 @@ def test_timm_sees_its_own_patches_and_colours(network, small_dinov3, tmp_path):
 
 def test_what_timm_cannot_give_is_one_line(monkeypatch):
     assert timm_name("timm/vit_small_patch14_reg4_dinov2.lvd142m") is None  # nets/dinov2.py has it
-    with pytest.raises(ValueError, match="test_resnet.*transformer"):
+    with pytest.raises(ValueError, match=r"test_resnet.*transformer"):
         TimmViT("timm/test_resnet")
     with pytest.raises(ValueError, match="timm/vit_of_mine: Unknown model"):
         TimmViT("timm/vit_of_mine")

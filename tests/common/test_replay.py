@@ -103,7 +103,7 @@ def test_a_share_of_the_samples_is_old_and_the_same_every_time(tmp_path):
     assert 270 < sum(kind == "old" for kind, *_ in samples) < 330
     assert samples == [read((position, 64), 2) for position in range(1000)]
     assert [read(position)[0] for position in range(1000)] == [kind for kind, *_ in samples]
-    with pytest.raises(ValueError, match="data.replay.*50"):
+    with pytest.raises(ValueError, match=r"data.replay.*50"):
         replayed(50)
 
 

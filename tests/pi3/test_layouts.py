@@ -215,7 +215,7 @@ def test_tartanair_that_is_broken(tmp_path: Path):
         load_tartanair_poses(path)
     load_tartanair_poses.cache_clear()
     write(folder / "pose_left.txt", np.tile([0, np.nan, 0, 0, 0, 0, 1.0], (3, 1)))
-    with pytest.raises(ValueError, match="frame 0: .*pose"):
+    with pytest.raises(ValueError, match=r"frame 0: .*pose"):
         reader.read(0, 0)
     (folder / "depth_left/000000_left_depth.npy").write_bytes(b"\x93NUMPY cut")
     with pytest.raises(ValueError, match=r"000000_left_depth\.npy"):

@@ -267,7 +267,7 @@ def test_middlebury_with_all_pairs_other_sizes_or_no_masks(tmp_path, run_benchma
     _, screen = run_benchmark(eval, "middlebury", tmp_path / "trainingH")
     assert "16 pairs" in screen and "15 of 16 masks" in screen
     write_middlebury(tmp_path / "trainingQ/s0", 11)
-    with pytest.raises(ValueError, match="middlebury.* trainingQ and trainingF"):
+    with pytest.raises(ValueError, match=r"middlebury.* trainingQ and trainingF"):
         run_benchmark(eval, "middlebury", tmp_path / "trainingQ")
 
 
@@ -324,7 +324,7 @@ def test_eval_counts_labels_that_it_ignores_or_cannot_reach(run_eval, tmp_path, 
     with pytest.raises(ValueError, match="100 % of the labels"):
         run_eval(eval, data, "--max_disparity", 2)
     know_disparities(monkeypatch, change, np.nan)
-    with pytest.raises(ValueError, match="small: .* not finite"):
+    with pytest.raises(ValueError, match=r"small: .* not finite"):
         run_eval(eval, data)
 
 
