@@ -213,7 +213,7 @@ def test_the_code_follows_its_run(train):
 def test_a_run_resumes_whatever_has_become_of_its_record(train):
     train(max_steps=2)
     shutil.rmtree("run/source")  # as of a released version
-    assert "error: run " in diff("run", "run", code=2)
+    assert "run has no source" in diff("run", "run", code=2)
     edit(2)
     assert train(max_steps=4) == []
     archives()[0].write_bytes(b"damaged")
