@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import trivial
-from repetitions import one_of
+from repetitions import LARGEST, one_of
 from runs import ROOT, script
 from systems import NAMES, SYSTEMS, tiny_data
 from user_classes import opened, with_item
@@ -76,7 +76,7 @@ LISTERS = {
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("name", one_of(NAMES, "moge", "pi3"))
+@pytest.mark.parametrize("name", one_of(NAMES, "moge", "pi3", long=LARGEST))
 def test_each_set_is_opened_once(name, tmp_path, tmp_path_factory, monkeypatch):
     system = SYSTEMS[name]
     data = tiny_data(tmp_path_factory, name)

@@ -12,7 +12,6 @@ from types import ModuleType, SimpleNamespace
 
 import forks
 import pytest
-from repetitions import repetition
 from runs import ROOT, call, run
 
 from common.images import read_image
@@ -96,7 +95,7 @@ def test_the_demo_leaves_other_files_alone(tmp_path):
     assert demo.open_workspace(tmp_path / "new") == own
 
 
-@repetition  # of the demo, which fine-tunes the same model on the same photographs
+@pytest.mark.slow  # the demo fine-tunes the same model on the same photographs
 def test_the_notebook(device, tmp_path, monkeypatch):
     """Always from `base`: the official weights that it takes on a GPU are a download."""
     shown, output = [], []

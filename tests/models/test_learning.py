@@ -347,7 +347,7 @@ slow = pytest.mark.slow
         ),
         pytest.param(lbm_second_layer, {"second layer": 0.3}, marks=slow),
         (pi3_confidence, {"confidence": 0.3}),
-        pytest.param(pi3x_scale, {"scale": 0.75}, marks=repetition),
+        pytest.param(pi3x_scale, {"scale": 0.75}, marks=slow),
         pytest.param(moge_2_heads, {"normals": 0.6, "scale": 0.6}, marks=repetition),
     ],
     ids=lambda value: getattr(value, "__name__", ""),

@@ -53,11 +53,11 @@ GAINS = {
 @pytest.mark.parametrize(
     "system, name, samples",
     [
-        ("lbm", "small", [2]),
-        pytest.param("stereo", "small", [1], marks=repetition),
+        pytest.param("lbm", "small", [2], marks=slow),
+        ("stereo", "small", [1]),
         pytest.param("moge", "small", [6], marks=repetition),
         pytest.param("pi3", "small", [4], marks=repetition),
-        pytest.param("mvdiff", "small", [3], marks=repetition),
+        pytest.param("mvdiff", "small", [3], marks=slow),
         *(pytest.param(system, "base", [], marks=slow) for system in GAINS),
     ],
 )

@@ -6,6 +6,7 @@ from importlib import import_module
 
 import pytest
 from edits import Edited, each, only
+from repetitions import long_only
 from runs import call, difference, log_of, metrics
 from short_runs import NARROW
 from short_runs import tiny as tiny
@@ -78,7 +79,10 @@ def add_head(trainer: Edited) -> None:
     trainer.before('loss = losses["loss"]', HEAD_LOSS.format(prediction=PREDICTION[trainer.name]))
 
 
-@pytest.mark.parametrize(("name", "ranks"), [*((name, 0) for name in NAMES), ("lbm", 2)])
+HEADS = [("lbm", 2), ("moge", 0), ("pi3", 0), *long_only(("lbm", 0), ("stereo", 0), ("mvdiff", 0))]
+
+
+@pytest.mark.parametrize(("name", "ranks"), HEADS)
 def test_a_head_with_its_own_optimizer_takes_ten_lines_and_resumes_exactly(trainer, ranks):
     """On two ranks, a resume would give the second the head of the first, if they differed."""
     path = trainer.project / trainer.name / "train.py"

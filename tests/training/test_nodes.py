@@ -196,7 +196,7 @@ def test_two_ranks_that_accumulate_make_the_steps_of_one_process(lab, pair):
         assert curve(two, tag) == pytest.approx(curve(one, tag), rel=2e-3)
 
 
-@each("lbm")
+@each("lbm", repeated=("moge", "pi3"))
 def test_the_score_of_two_ranks_is_that_of_the_saved_weights(lab, pair):
     """Their shares are uneven, and each has its own batch statistics. Step 3 ends no interval."""
     run = shutil.copytree(pair.folder / "run", lab.folder / "run")

@@ -54,7 +54,7 @@ def test_one_process_goes_on_where_it_was(lab, straight):
 
 
 @pytest.mark.expensive
-@each("pi3", repeated=("lbm", "moge"))
+@each("pi3", repeated=("lbm",))
 def test_stop_signals_and_resumes_leave_no_trace(lab, straight):
     stop_and_resume(lab, straight, 2, signal.SIGUSR1)
 
@@ -156,7 +156,7 @@ def test_a_changed_rate_is_followed_and_a_changed_network_refused(lab, straight)
 
 
 @pytest.mark.expensive
-@each("lbm")
+@each("lbm", repeated=("moge",))
 def test_a_worse_validation_after_a_resume_leaves_the_best_weights(lab, straight):
     run = shutil.copytree(straight(), lab.folder / "run")
     lab.run("run", lab.system.validate, {"max_steps": STEPS + 1}, worse_scores=STEPS, **FP16)

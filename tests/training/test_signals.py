@@ -158,7 +158,7 @@ def test_a_press_that_a_wrapper_repeats_still_saves(trainer):
     assert_saved(trainer, trainer.run("run", disturbed=True, code=130))
 
 
-@each("pi3")
+@each("pi3", repeated=("lbm", "moge"))
 def test_it_saves_although_it_also_ends_tee_and_reaches_the_workers(lab):
     """As in `train.py | tee`, whose next line cannot be printed."""
     press = {"step": 1, "numbers": [signal.SIGINT], "to_group": True}
