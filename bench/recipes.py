@@ -251,6 +251,7 @@ def configured_step(
     log.text = partial(print, file=sys.stderr)
     if system == "moge":  # whose step compiles its losses by this option
         cfg.compile = cfg.compile and compiling
+    dist.set_backend(cfg, torch.device(device))
     arguments, batch, options = PARTS[system](cfg, move)
     batch |= {"position": torch.arange(cfg.batch_size), "bad": []}
     model = move(train.build_model(cfg, _NO_WEIGHTS, **arguments, log=log))

@@ -8,9 +8,16 @@ import torch
 
 from bench import plan, recipes
 from bench.recipes import configured_step, read_config
+from common.gpu import keeping_switches, set_tf32
 
 AREAS = "data.image_sizes=null data.area_range=[4096,16384] data.aspect_ratio_range=[1,2]"
 SIZES = "data.image_sizes=[[64,32],[96,96],[128,32]]"
+
+
+@pytest.fixture(autouse=True)
+def restore_switches():
+    with keeping_switches():
+        yield
 
 
 class Called(Exception):
@@ -74,6 +81,22 @@ def test_the_frozen_networks_of_mvdiff_are_counted_in_the_dtype_of_the_training(
     monkeypatch.setattr("mvdiff.train.build_optimizer", lambda *_: None)
     configured_step("mvdiff", read_config("mvdiff", ["amp=bf16"]), "cpu")
     frozen.cast.assert_called_once_with(torch.bfloat16)
+
+
+@pytest.mark.parametrize(
+    "system, options, in_products, in_convolutions",
+    [
+        ("moge", "", True, True),
+        ("moge", "allow_tf32=false", False, False),
+        ("lbm", "amp=bf16", False, True),
+    ],
+)
+def test_a_step_uses_tf32_where_train_py_does(system, options, in_products, in_convolutions):
+    """Without it, a step of MoGe-2 counts four times as long."""
+    set_tf32(not in_products, not in_convolutions)
+    configured_step(system, read_config(system, tiny(system, options)), "cpu")
+    assert torch.backends.cuda.matmul.allow_tf32 == in_products
+    assert torch.backends.cudnn.allow_tf32 == in_convolutions
 
 
 def test_a_built_step_can_be_stopped():
