@@ -121,7 +121,7 @@ def _count(system: str, cfg: Config, ranks: int, args) -> tuple[dict[str, float]
 
 def measure(system: str, cfg: Config, cudnn_attention: bool = False) -> dict[str, float]:
     """Seconds of a step on the GPU, and its peak memory, with all that train.py sets for speed."""
-    torch.backends.cudnn.benchmark = system in ("lbm", "stereo", "mvdiff")
+    torch.backends.cudnn.benchmark = not cfg.deterministic and system in ("lbm", "stereo", "mvdiff")
     step, _, batch = configured_step(system, cfg, "cuda", compiling=True)
     for key, value in batch.items():
         if isinstance(value, torch.Tensor):

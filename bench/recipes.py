@@ -251,6 +251,7 @@ def configured_step(
     log.text = partial(print, file=sys.stderr)
     if system == "moge":  # whose step compiles its losses by this option
         cfg.compile = cfg.compile and compiling
+    torch.use_deterministic_algorithms(False)  # an earlier step of this process may have asked
     dist.set_backend(cfg, torch.device(device))
     arguments, batch, options = PARTS[system](cfg, move)
     batch |= {"position": torch.arange(cfg.batch_size), "bad": []}

@@ -99,6 +99,13 @@ def test_a_step_uses_tf32_where_train_py_does(system, options, in_products, in_c
     assert torch.backends.cudnn.allow_tf32 == in_convolutions
 
 
+def test_deterministic_does_not_carry_over_to_the_next_step():
+    for is_asked in (True, False):
+        cfg = read_config("lbm", tiny("lbm", f"deterministic={is_asked}"))
+        configured_step("lbm", cfg, "cpu")
+        assert torch.are_deterministic_algorithms_enabled() == is_asked
+
+
 def test_a_built_step_can_be_stopped():
     """The handlers for a training's stop signal are not left behind."""
     cfg = read_config("lbm", ["--config", "lbm/configs/tiny.yaml"])
