@@ -150,7 +150,7 @@ def test_a_workspace_keeps_its_scenes_when_synth_changes(version, tmp_path, monk
         (workspace / "log.txt").write_text(text)
     monkeypatch.setattr("common.replay._digest", lambda options: f"{len(options):016}")
     assert find(workspace) == find(workspace) == first
-    assert "synth/" in capsys.readouterr().out
+    assert "keeps the scenes" in capsys.readouterr().out
     edited = find(tmp_path / "new")
     assert edited != first
 

@@ -90,4 +90,4 @@ def test_a_run_counts_the_meshes_that_it_holds_out(tiny, tmp_path):
         shutil.copytree(source / f"0000{number}", tmp_path / "data" / name)
     options = {"data.root": tmp_path / "data", "val.objects": 4, "val.steps": 1, "val.drawn": 2}
     output = tiny.train("mvdiff", options)
-    assert "1 object " in output and "4 objects from 2 meshes" in output
+    assert "1 object for training" in output and "4 objects from 2 meshes" in output

@@ -164,7 +164,7 @@ def test_bad_models_are_named_and_the_good_one_is_rendered(tmp_path, monkeypatch
     mvdiff.fit.side_effect = [IndexError("unforeseen"), mock.DEFAULT]
     said = call(main, "mvdiff", "out", "--mesh", "a.gltf", *files, "--scenes=1", "--size=16x16")
     assert "a.gltf: cannot read EXT_meshopt_compression: export" in said
-    assert "cut.ply: " in said and "page.ply: " in said
+    assert "cut.ply: the file is cut short" in said and "page.ply: it has no PLY header" in said
     assert "odd.ply: unforeseen" in said and "skipped 4 of 5" in said
     assert json.loads((tmp_path / "out/objects.json").read_text()) == ["good_pose000"]
 
