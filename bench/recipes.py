@@ -10,15 +10,16 @@ import importlib
 import math
 import sys
 from collections.abc import Callable, Iterable
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import NamedTuple
+from unittest import mock
 
 import torch
 from torch import Tensor, nn
 
-from bench.imagined_gpu import imagined_ranks
 from common import data, dist, optim
 from common.log import Logger
 from common.options import Options
@@ -175,8 +176,8 @@ def pi3(cfg: Options, move: Move) -> Parts:
     return {}, tensors, {"sky": sky}
 
 
-def mvdiff(cfg: Options, move: Move) -> Parts:
-    """Renderings of objects, and the frozen networks of the published size."""
+def mvdiff(cfg: Options, move: Move, frozen: Frozen | None = None) -> Parts:
+    """Renderings of objects, and the frozen networks; by default of the published size."""
     batch, views, side = cfg.batch_size, cfg.model.num_views, cfg.data.resolution
     domains = 2 if cfg.data.pred_type == "joint" else 1
     tensors = {
@@ -190,7 +191,7 @@ def mvdiff(cfg: Options, move: Move) -> Parts:
     }
     options = {key: value for key, value in cfg.model.items() if value not in (None, [])}
     pipeline = SimpleNamespace(unet_config=options, check=lambda unet: None)
-    frozen = move(Frozen(AutoencoderKL(), CLIPVision(), Diffusion()))
+    frozen = move(frozen or Frozen(AutoencoderKL(), CLIPVision(), Diffusion()))
     return {"pipeline": pipeline}, tensors, {"frozen": frozen}
 
 
@@ -217,7 +218,7 @@ def read_config(system: str, words: Iterable[str], gpus: int = 1) -> Options:
     """
     cfg = importlib.import_module(f"{system}.options").parse([*ALONE[system], *words])
     if cfg.total_batch_size is not None:
-        with imagined_ranks(gpus):
+        with mock.patch.object(dist, "world_size", lambda: gpus):
             data.fit_accumulation(cfg)
     return cfg
 
@@ -239,11 +240,18 @@ class Trained(NamedTuple):
 
 
 def configured_step(
-    system: str, cfg: Options, device, move: Move | None = None, compiling: bool = False
+    system: str,
+    cfg: Options,
+    device,
+    move: Move | None = None,
+    compiling: bool = False,
+    built_on: torch.device | None = None,
+    parts: Callable[[Options, Move], Parts] | None = None,
 ) -> tuple[Callable[[], object], Trained, dict]:
     """(a function that makes a step of a training, what it trains, its batch on the CPU).
 
-    compiling: follow `cfg.compile`, as train.py does.
+    compiling: follow `cfg.compile`, as train.py does. built_on: draw the weights and the batch
+    there instead, which a GPU does far faster. parts: in place of the system's PARTS.
     """
     train = importlib.import_module(f"{system}.train")
     move = move or (lambda module: module.to(device))
@@ -253,9 +261,11 @@ def configured_step(
         cfg.compile = cfg.compile and compiling
     torch.use_deterministic_algorithms(False)  # an earlier step of this process may have asked
     dist.set_backend(cfg, torch.device(device))
-    arguments, batch, options = PARTS[system](cfg, move)
+    saved = {} if built_on and system == "moge" else _NO_WEIGHTS  # a resume would draw no weights
+    with built_on or nullcontext():
+        arguments, batch, options = (parts or PARTS[system])(cfg, move)
+        model = move(train.build_model(cfg, saved, **arguments, log=log))
     batch |= {"position": torch.arange(cfg.batch_size), "bad": []}
-    model = move(train.build_model(cfg, _NO_WEIGHTS, **arguments, log=log))
     ema = optim.make_ema(model) if cfg.get("ema") else None
     teacher = _teacher(system, model, cfg)
     if system == "pi3":

@@ -355,13 +355,28 @@ def variables(gpu: str | None) -> dict[str, str]:
     if not gpu:
         return {"CUDA_VISIBLE_DEVICES": "", "OMP_NUM_THREADS": "1", "FORK_SERVER": ADDRESS}
     name, _, owner = ADDRESS.rpartition("-")
-    return pretended_gpu.environment(gpu) | {"FORK_SERVER": f"{name}-gpu-{owner}"}
+    is_real = "REAL_GPU" in os.environ
+    card = json.loads(os.environ["REAL_GPU"]) if is_real else pretended_gpu.environment(gpu)
+    return card | {"FORK_SERVER": f"{name}-gpu-{owner}"}
+
+
+def use_real_gpu() -> None:
+    """Scripts that ask for a card get the one that this process was started with. In a rehearsal of
+    `make gpu`, that is the pretended one.
+    """
+    card = {"CUDA_VISIBLE_DEVICES": "0", "PYTORCH_NVML_BASED_CUDA_CHECK": "1"}  # lets CUDA fork
+    names = "CUDA_VISIBLE_DEVICES", "IMAGINED_CUDA", "PYTHONPATH"
+    card |= {name: os.environ[name] for name in names if name in os.environ}
+    if "IMAGINED_CUDA" in card:
+        del card["PYTORCH_NVML_BASED_CUDA_CHECK"]
+    os.environ.setdefault("REAL_GPU", json.dumps(card))
 
 
 def connect(gpu: str | None = None) -> socket.socket:
     """To the server, which the first that asks for it starts."""
     env = os.environ | variables(gpu) | {"TEST_PROCESS": ""}  # it serves the others too
-    if gpu:  # Triton is imported there, and can only interpret kernels if it knew so then
+    # Triton is imported there, and can only interpret kernels if it knew so then
+    if gpu and "REAL_GPU" not in os.environ:
         env["TRITON_INTERPRET"] = "1"
     address = env["FORK_SERVER"]
     connection = socket.socket(socket.AF_UNIX)

@@ -1,0 +1,1 @@
+"""The parts of `make gpu`, see bench/gpu.py. Each runs in a process of its own."""
