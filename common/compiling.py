@@ -2,8 +2,7 @@
 
 Each trainer defines its compiled regions in FOLDER/training/compiling.py.
 
-A region that fails to compile runs eagerly. The generated code compiles for an H100, but has not
-run on one.
+A region that fails to compile runs eagerly.
 """
 
 import logging
@@ -19,12 +18,22 @@ _LIMIT = "torch._dynamo hit config."  # how Dynamo's warning about too many grap
 
 
 def can_compile(tell: Callable[[str], None]) -> bool:
-    """Whether torch.compile works with this PyTorch and Python. If not, `tell` gets the reason."""
+    """Whether torch.compile works with this PyTorch and Python. If not, `tell` gets the reason.
+
+    From here on, until the command ends, backward passes are compiled as train.py runs them:
+    outside autocast. They would inherit the forward pass's, and lose their float32 parts.
+    """
+    import torch._functorch.config
+
     try:
         torch.compile(backend="eager")
     except RuntimeError as error:  # this Python version is too new for this PyTorch
         tell(f"compile: not used, {error}")
         return False
+    if not hasattr(torch._functorch.config, "backward_pass_autocast"):
+        tell("compile: not used, as PyTorch before 2.9 would compute float32 gradients in 16 bits")
+        return False
+    scope.set_attribute(torch._functorch.config, "backward_pass_autocast", "off")
     return True
 
 

@@ -31,7 +31,8 @@ from . import watch
 
 # Error messages of gloo and NCCL when another process exits in the middle of a step
 LOST = re.compile("(closed|reset) by peer|remote process exited|Broken pipe")
-NOT_FINITE = "the prediction is not finite: check the weights, or try --amp off"
+_NOT_DETERMINISTIC = re.compile(r"(.+) does not have a deterministic implementation")
+NOT_FINITE = "the prediction is not finite: check the weights, or try --amp bf16 or --amp off"
 ROOT = Path(__file__).resolve().parents[1]  # of the repository, or of the installed package
 _STANDARD_LIBRARY = os.path.dirname(os.__file__)
 # One flag per source location whose traceback was printed, in memory shared with forked workers
@@ -83,6 +84,8 @@ def message_for(error: Exception) -> str | None:
     if isinstance(error, RuntimeError) and LOST.search(str(error)):
         remedy = "see its output; run the same command to resume"
         return f"{watch.where()}: another process has exited: {remedy}"
+    if isinstance(error, RuntimeError) and (found := _NOT_DETERMINISTIC.match(str(error))):
+        return f"PyTorch has no deterministic {found[1]}: replace it, or set deterministic=false"
     calls = traceback.extract_tb(error.__traceback__)
     own = [call for call in calls if is_own(call.filename)]
     raised = own[-1] is calls[-1] and (own[-1].line or "").startswith("raise")

@@ -165,7 +165,7 @@ class VideoReader:
         with (
             closing(convert),
             _open(self._source) as (container, stream),
-            suppress(_av().FFmpegError),
+            suppress(require_av().FFmpegError),
         ):
 
             def lead(frame: av.VideoFrame) -> float:
@@ -188,7 +188,7 @@ class VideoReader:
         if self.length is not None:
             return self.length
         count = 0
-        with _open(self._source) as (container, stream), suppress(_av().FFmpegError):
+        with _open(self._source) as (container, stream), suppress(require_av().FFmpegError):
             for packet in container.demux(stream):
                 count += packet.size > 0
         return count
@@ -245,7 +245,7 @@ class _Converter:
         self.height, self.width = size[::-1] if is_transposed else size
         self.is_transposed = is_transposed
         self.flips = flips
-        self.reformatter = _av().video.reformatter.VideoReformatter()
+        self.reformatter = require_av().video.reformatter.VideoReformatter()
         self.colour_map: Graph | None = None
 
     def __call__(self, frame: av.VideoFrame) -> np.ndarray:
@@ -283,7 +283,7 @@ def _colour_map(frame: av.VideoFrame) -> Graph:
     if frame.color_trc in _HDR_TRANSFERS:
         options += ":out_transfer=bt709"
     source = f"video_size={frame.width}x{frame.height}:pix_fmt={frame.format.name}:time_base=1"
-    graph = _av().filter.Graph()
+    graph = require_av().filter.Graph()
     graph.link_nodes(
         graph.add("buffer", source),
         graph.add("scale", options),
@@ -296,7 +296,7 @@ def _colour_map(frame: av.VideoFrame) -> Graph:
 @contextmanager
 def _open(path: str | Path) -> Iterator[tuple[InputContainer, av.VideoStream]]:
     """Yields the container and its first video stream, or raises a ValueError with the path."""
-    av = _av()
+    av = require_av()
     url, options, timeout = _url(path), {}, None
     if os.path.lexists(path):
         if "%" in url and Path(path).suffix.lower() not in VIDEOS:  # PyAV warns of unused options
@@ -335,7 +335,7 @@ def _open(path: str | Path) -> Iterator[tuple[InputContainer, av.VideoStream]]:
 
 def _decode(container: InputContainer, stream: av.VideoStream) -> Iterator[av.VideoFrame | None]:
     """Yields the frames of `stream`, and a None for each part that cannot be decoded."""
-    failure = _av().FFmpegError
+    failure = require_av().FFmpegError
     packets = (packet for packet in container.demux(stream) if packet.size)
     index = stream.index_entries if container.format.name == "avi" else []
     for number in itertools.count():
@@ -367,7 +367,7 @@ def _decode(container: InputContainer, stream: av.VideoStream) -> Iterator[av.Vi
 def _decoded(stream: av.VideoStream, packet: av.Packet | None) -> list[av.VideoFrame | None]:
     try:
         return [None if frame.is_corrupt else frame for frame in stream.decode(packet)]
-    except _av().FFmpegError:
+    except require_av().FFmpegError:
         return [None]
 
 
@@ -432,7 +432,7 @@ class Mp4Writer:
         if factor < 1:
             print(f"{path}: scaled down to {width} x {height} pixels, the H.264 encoder's limit")
 
-        self._container = _av().open(_url(self.path), "w", "mp4", {"movflags": "+faststart"})
+        self._container = require_av().open(_url(self.path), "w", "mp4", {"movflags": "+faststart"})
         rate = Fraction(fps).limit_denominator(1001) or 1
         options = {"preset": "ultrafast", "crf": "20"}
         self._stream = stream = self._container.add_stream("libx264", rate, options)
@@ -455,7 +455,7 @@ class Mp4Writer:
         if height % 2 or width % 2:
             image = cv2.copyMakeBorder(image, 0, height % 2, 0, width % 2, cv2.BORDER_REPLICATE)
         planes = cv2.cvtColor(image, cv2.COLOR_RGB2YUV_I420)
-        frame = _av().VideoFrame.from_ndarray(planes, "yuv420p")
+        frame = require_av().VideoFrame.from_ndarray(planes, "yuv420p")
         if self._ticks is None:
             self._ticks = round((time or 0) * _TICKS)
         elif time is None:
@@ -489,9 +489,9 @@ class Mp4Writer:
         """Re-raises FFmpeg errors as an OSError with the path, and deletes the unplayable file."""
         try:
             yield
-        except _av().FFmpegError as error:
+        except require_av().FFmpegError as error:
             self._is_open = False
-            with suppress(_av().FFmpegError):
+            with suppress(require_av().FFmpegError):
                 self._container.close()
             with suppress(OSError):
                 self.path.unlink()
@@ -505,11 +505,12 @@ def _url(path: str | Path) -> str:
     return f"file:{path}"
 
 
-def _av() -> ModuleType:
+def require_av(instead: str = "") -> ModuleType:
+    """Imports PyAV. instead: another remedy for the error, if it is missing."""
     try:
         import av
     except ModuleNotFoundError:
-        raise ValueError("videos need PyAV: pip install -r requirements.txt") from None
+        raise ValueError(f"videos need PyAV: {instead}pip install -r requirements.txt") from None
     if is_older(av.__version__, "17.1"):
         raise ValueError(f"videos need PyAV 17.1 or newer, found {av.__version__}: upgrade `av`")
     return av

@@ -55,7 +55,7 @@ def add_weights_options(parser: ArgumentParser, *aliases: str, onnx: str = "") -
 def add_device_options(parser: ArgumentParser, amp: str | None, about: str = "") -> None:
     """Adds --device and --amp. amp: its default. about: that default in words, if it is None."""
     parser.add_argument("--device", help=DEVICES)
-    words = f"mixed precision on a GPU; default: {about or amp}"
+    words = f"mixed precision on a GPU, where on means fp16; default: {about or amp}"
     parser.add_argument("--amp", default=amp, choices=["off", "on", "bf16", "fp16"], help=words)
 
 

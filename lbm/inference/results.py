@@ -14,7 +14,7 @@ from common.errors import in_one_line, plural
 from common.files.disk import blame, exists
 from common.files.images import write_image
 from common.files.outputs import InTheWay, Item, Outputs, content_of, unstaged
-from common.files.video import Mp4Writer
+from common.files.video import Mp4Writer, require_av
 from common.scope import ahead, in_threads
 from common.tools.inference import progress
 
@@ -50,6 +50,8 @@ class Results:
     """
 
     def __init__(self, args: Namespace, video: Video, queries: np.ndarray) -> None:
+        if not args.no_video:
+            require_av("pass --no_video, or ")
         self.args = args
         self.video = video
         self.queries = queries

@@ -46,7 +46,7 @@ def open_model(
 
 def model_options(args: argparse.Namespace, device: torch.device) -> dict:
     """Converts the command-line options to keyword arguments of `MoGe.infer`."""
-    dtype = dist.autocast_dtype(args.amp, device) if device.type == "cuda" else None
+    dtype = dist.inference_dtype(args.amp, device) if device.type == "cuda" else None
     size = {"resolution_level": args.resolution_level, "num_tokens": args.num_tokens}
     return size | {"use_fp16": False, "dtype": dtype}
 

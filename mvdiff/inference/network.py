@@ -41,7 +41,7 @@ def open_networks(
     """
     with phase("load the weights"):
         networks = load_model(args.checkpoint, args.unet, "cpu")
-    dtype = dist.autocast_dtype(args.amp or ("on" if device.type == "cuda" else "off"), device)
+    dtype = dist.inference_dtype(args.amp or ("on" if device.type == "cuda" else "off"), device)
     if rounded and dtype:
         round_weights(networks.unet, dtype)
     networks.unet.to(device)

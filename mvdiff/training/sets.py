@@ -108,7 +108,8 @@ def build_validation(
     """Scores the held-out objects, and in a fine-tuning those that measure forgetting."""
     cfg, say = workspace.cfg, workspace.log.text
     device = next(model.parameters()).device
-    generate = sampler(model, frozen, cfg.val.steps, cfg.val.guidance[0], cfg.val.eta, frozen.dtype)
+    dtype = dist.inference_dtype(cfg.amp, device)
+    generate = sampler(model, frozen, cfg.val.steps, cfg.val.guidance[0], cfg.val.eta, dtype)
     measures = MEASURES[1:] if cfg.data.pred_type == "color" else MEASURES
     rows = 4 if cfg.data.pred_type in ("joint", "mix") else 2  # of views, in an object's image
     return Validation(
@@ -120,7 +121,7 @@ def build_validation(
         measures=measures if _is_validated(sets) else (),
         score=lambda objects, drawn: validate(generate, objects, cfg, device, drawn, say),
         sheet=Sheet([_CAPTION], given=0, height=max(320, rows * cfg.data.resolution)),
-        eval_options=[_eval_options(cfg, len(sets.held_out or ()), frozen.dtype)],
+        eval_options=[_eval_options(cfg, len(sets.held_out or ()), dtype)],
         baseline=("input in every view", lambda it: validate(face_camera, it, cfg, device)),
         noun="object",
     )
@@ -156,6 +157,7 @@ def build_sampling(
     """
     cfg, log = workspace.cfg, workspace.log
     device = next(model.parameters()).device
+    dtype = dist.inference_dtype(cfg.amp, device)
     stored = settings.from_config(about["config"]) | about.get("inference", {})
     pictures = read_pictures(cfg, frozen, stored)
 
@@ -189,9 +191,7 @@ def build_sampling(
             return
         with log.timed("validation" if is_scored else "drawing"), eval_mode(model):
             for guidance in cfg.val.guidance:
-                generate = sampler(
-                    model, frozen, cfg.val.steps, guidance, cfg.val.eta, frozen.dtype
-                )
+                generate = sampler(model, frozen, cfg.val.steps, guidance, cfg.val.eta, dtype)
                 scale = f"cfg{guidance:.1f}"
                 for tag in shown:
                     if not (is_scored and tag == "val" and guidance == cfg.val.guidance[0]):

@@ -162,11 +162,23 @@ class DINOv2(nn.Module):
             return self.pos_embed
         pos = self.pos_embed.float()
         grid = pos[:, 1:].unflatten(1, (side, side)).permute(0, 3, 1, 2)  # (1, D, side, side)
+        if grid.is_cuda:
+            # CUDA's kernel takes 5 ms on an H200, and its gradient is not deterministic. Resizing
+            # unit vectors gives each axis' weights. Autocast and TF32 leave float64 alone.
+            units = torch.eye(side, device=grid.device)[None, ..., None]  # (1, side, side, 1)
+            rows = self._bicubic(units, height, 2)[0, ..., 0]  # (side, height)
+            columns = self._bicubic(units, width, 2)[0, ..., 0]
+            grid = (rows.double().T @ grid.double() @ columns.double()).float()
+        else:
+            grid = self._bicubic(grid, height, width)
+        return torch.cat([pos[:, :1], grid.flatten(2).mT], 1)
+
+    def _bicubic(self, grid: Tensor, height: int, width: int) -> Tensor:
         size, scale = (height, width), None
         if offset := self.interpolate_offset:
-            size, scale = None, ((height + offset) / side, (width + offset) / side)
-        grid = F.interpolate(grid, size, scale, "bicubic", antialias=self.interpolate_antialias)
-        return torch.cat([pos[:, :1], grid.flatten(2).mT], 1)
+            rows, columns = map(int, grid.shape[2:])
+            size, scale = None, ((height + offset) / rows, (width + offset) / columns)
+        return F.interpolate(grid, size, scale, "bicubic", antialias=self.interpolate_antialias)
 
     def prepare_tokens(self, x: Tensor) -> Tensor:
         """Images -> (B, 1 + registers + h * w, D): class token, registers, patches."""

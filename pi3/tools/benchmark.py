@@ -137,7 +137,7 @@ def main() -> None:
     args = parser.parse_args()
     check_results([args.out], args.data, args.frames, file_of(args.checkpoint))
     device = dist.start()
-    dtype = dist.autocast_dtype(args.amp, device) if device.type == "cuda" else None
+    dtype = dist.inference_dtype(args.amp, device) if device.type == "cuda" else None
     frames = read_json(args.frames)
     if not isinstance(frames, dict) or not all(isinstance(each, list) for each in frames.values()):
         raise ValueError(f"{args.frames}: expected JSON {{scene: [number, ...]}}")

@@ -119,5 +119,5 @@ def _eval_options(name: str, cfg: Options) -> Iterator[object]:
             yield from [f"--{key}"] if section[key] is True else [f"--{key}", section[key]]
     if not cfg.data.check:
         yield "--no_check"
-    if cfg.amp in ("off", "fp16"):
+    if cfg.amp != "on":
         yield from ["--amp", cfg.amp]

@@ -126,7 +126,7 @@ def _is_part(entry: dict[str, Any]) -> bool:
 
 def _predictor(model: Any, cfg: Options) -> Method:
     """Runs the network as eval.py does, which uses 16 bits only on a GPU."""
-    dtype = dist.autocast_dtype(cfg.amp, model.device) if model.device.type == "cuda" else None
+    dtype = dist.inference_dtype(cfg.amp, model.device) if model.device.type == "cuda" else None
     return predictor(model, cfg.val.iters, dtype)
 
 

@@ -9,7 +9,7 @@ import pytest
 import runs
 from contract import NETWORKS
 from gpu_programs import assert_near
-from gpu_runs import PRECISION, cases, program
+from gpu_runs import cases, program
 from pretended_gpu import CARDS
 from runs import run
 from systems import NAMES, tiny_data
@@ -19,7 +19,7 @@ from common.images import write_image
 
 slow = pytest.mark.slow
 INFER = {
-    "lbm": "demo/clip --grid 3 --max_frames 3",
+    "lbm": "demo/clip --grid 3 --max_frames 3 --no_video",
     "stereo": "demo/left.jpg demo/right.jpg --iters 2 --scale 0.25 --format npz",
     "moge": "demo/cup.jpg --num_tokens 50 --resize 100",
     "pi3": "demo/shelf/color --interval 7 --pixel_limit 5000",
@@ -131,7 +131,7 @@ def test_rounded_networks_give_the_same_bits(card):
 def test_infer_py_gives_the_same_bits(name, card, tmp_path):
     words = [*INFER[name].split(), "--checkpoint", "small", "--amp", "on"]
     program = [ROUNDED, "script_gives_the_same", f"{name}/infer.py", tmp_path]
-    assert f"stored in torch.{PRECISION[card]}" in run(*program, *words, gpu=card)
+    assert "stored in torch.float16" in run(*program, *words, gpu=card)
     files = [*tmp_path.glob("plain/**/*.npz"), *tmp_path.glob("plain/**/*.png")]
     assert files
     for file in files:
@@ -159,7 +159,32 @@ def test_eval_py_gives_the_same_scores(name, tmp_path, tmp_path_factory):
     words = ["--data", tiny_data(tmp_path_factory, name) / below, *options]
     words += ["--checkpoint", "small", "--amp", "on"]
     program = [ROUNDED, "script_gives_the_same", f"{name}/eval.py", tmp_path]
-    assert "stored in torch.bfloat16" in run(*program, *words, gpu="h100")
+    assert "stored in torch.float16" in run(*program, *words, gpu="h100")
     found = json.loads((tmp_path / "rounded" / "scores.json").read_text())
     expected = json.loads((tmp_path / "plain" / "scores.json").read_text())
     np.testing.assert_equal(scores_in(found), scores_in(expected))
+
+
+# ------------------------------------------------------------------------------ overflows
+
+OVERFLOWING = """
+import sys, torch
+from importlib import import_module
+from common import dist
+
+def amplify(layer, inputs, output):
+    return output * 1e6 if isinstance(layer, torch.nn.Conv2d) and len(layer.weight[0]) == 3 else None
+
+torch.nn.modules.module.register_module_forward_hook(amplify)
+sys.argv.pop(0)
+dist.run(import_module(sys.argv[0]).main)
+"""
+
+
+@pytest.mark.expensive
+@pytest.mark.parametrize("name", INFER)
+def test_an_overflow_is_no_result(name, tmp_path):
+    """The first layer's output exceeds fp16, the default precision."""
+    words = [f"{name}.infer", *INFER[name].split(), "--checkpoint", "small", "--out", tmp_path]
+    last_line = run("-c", OVERFLOWING, *words, gpu="h100", code=2).splitlines()[-1]
+    assert "not finite" in last_line and "--amp bf16" in last_line

@@ -7,6 +7,7 @@ from gpu_runs import train as train
 from runs import checkpoint, metrics, run
 
 slow = pytest.mark.slow
+pretended = pytest.mark.pretended
 
 
 def test_a_named_kernel_that_fails_is_refused_when_the_model_loads():
@@ -17,6 +18,7 @@ def test_a_named_kernel_that_fails_is_refused_when_the_model_loads():
 
 
 @pytest.mark.expensive
+@pytest.mark.pretended
 def test_lbm_trains_in_any_loop_and_warns_of_the_slow_kernel():
     output = program("lbm_trains_in_any_loop", "torch")
     assert output.count("UserWarning: attention kernel: torch, the slowest; not mmcv (") == 1
@@ -37,7 +39,7 @@ NO_MMCV = "not mmcv (ModuleNotFoundError: No module named 'mmcv')"
 @pytest.mark.parametrize(
     "options, interpret, line",
     [
-        ({}, "0", f"torch, the slowest; {NO_MMCV}; not triton ("),
+        pytest.param({}, "0", f"torch, the slowest; {NO_MMCV}; not triton (", marks=pretended),
         ({"deterministic": "true"}, "1", "torch; mmcv and triton are not deterministic"),
         pytest.param({}, "1", f"triton; {NO_MMCV}", marks=slow),
         pytest.param({"compile": "auto"}, "1", f"triton; {NO_MMCV}", marks=slow),
@@ -70,7 +72,7 @@ def test_lbm_trains_with_cuda_graphs(train, tmp_path):
 
 
 @slow
-def test_make_gpu_times_lbm_with_cuda_graphs():
+def test_the_benchmark_times_lbm_with_cuda_graphs():
     assert "cuda_graphs: on" in program("times_a_step_with_graphs", timeout=800)
 
 

@@ -6,6 +6,8 @@ from pretended_gpu import CARDS
 from repetitions import long_only
 from runs import run
 
+pytestmark = pytest.mark.pretended
+
 
 def test_it_refuses_what_a_gpu_refuses():
     program("refuses_what_a_gpu_refuses")
@@ -34,3 +36,9 @@ def test_its_command_line():
 def test_the_tests_for_a_real_gpu_pass(file, name):
     words = [f"tests/{file}", "-n0", "-m", "gpu", "-k", name]
     assert "1 passed" in run("-m", "pytest", *words, gpu="h100")
+
+
+@pytest.mark.expensive
+def test_the_faults_of_a_real_gpu_stay_mended():
+    output = run("-m", "pytest", "tests/gpu/test_card.py", "-n0", "-m", "gpu", gpu="h100")
+    assert " passed" in output and "skipped" not in output

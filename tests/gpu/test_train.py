@@ -20,11 +20,11 @@ from pi3.nets.segformer import SegFormer
 slow = pytest.mark.slow
 
 
-def validate_draw_and_save(name: str, card: str, train, folder) -> dict:
+def validate_draw_and_save(name: str, card: str, train, folder, **more: str) -> dict:
     """Returns the run's options. In float16 the first steps only search for the loss's scale."""
     last = 2 if card == "h100" else 16
     options = {"max_steps": last, "save_every": last - 1, "workers": 1}
-    options |= {"validate_every": last, "vis_every": last}
+    options |= {"validate_every": last, "vis_every": last, **more}
     train(name, card, SYSTEMS[name].validate, options)
     assert difference(checkpoint(folder, last - 1)["model"], checkpoint(folder, last)["model"])
     assert metrics(folder)[last]["train/skipped"] < last - 1
@@ -43,7 +43,7 @@ def test_training_validates_draws_and_saves(name, train, tmp_path):
 @cases(lbm="h100", moge="h100", pi3="t4")
 def test_training_validates_draws_saves_and_resumes(name, card, train, tmp_path):
     folder = tmp_path / "run"
-    options = validate_draw_and_save(name, card, train, folder)
+    options = validate_draw_and_save(name, card, train, folder, deterministic="true")
     last = options["max_steps"]
     shutil.copytree(folder, tmp_path / "again")
     again = {"checkpoint": last - 1, "workers": 0}
@@ -169,3 +169,11 @@ def test_the_groups_of_fsdp_wait_as_long_as_the_default_group(tmp_path):
     output = run(tmp_path / "mesh.py", ranks=4, PYTHONPATH=str(runs.ROOT))
     seconds = f"{dist.GROUP_TIMEOUT.total_seconds():.0f}"
     assert f"1 machine [1, 3] {seconds}" in output and f"2 rank [2, 3] {seconds}" in output
+
+
+@cases(moge="h100", stereo="h100")
+def test_deterministic_runs_give_the_same_weights(name, card, train, tmp_path):
+    for workspace in ("first", "second"):
+        train(name, card, {"deterministic": "true"}, workspace=workspace)
+    first, second = (checkpoint(tmp_path / it, 2)["model"] for it in ("first", "second"))
+    assert difference(first, second) == []

@@ -1,6 +1,7 @@
 """The kernels of the pretended GPU (../pretended_gpu.py): the CPU's, on the device's memory."""
 
 import os
+import re
 import warnings
 from collections.abc import Callable
 from functools import partial
@@ -27,6 +28,11 @@ ON_EITHER_DEVICE = {
 }
 # A number arrives in place of one of their tensors, which only another overload accepts
 WITH_NUMBERS = {"remainder", "fmod", "xlogy", "bitwise_and", "bitwise_or", "bitwise_xor"}
+# CUDA's kernels that add in a random order, and have no deterministic form
+NOT_DETERMINISTIC = re.compile(
+    r"(_?upsample_(bi|tri)?(linear|cubic)|grid_sampler|_adaptive_avg_pool|adaptive_max_pool"
+    r"|avg_pool3d|re(flection|plication)_pad).*_backward"
+)
 # A GPU sums their 16-bit inputs in float32. A CPU's 16-bit kernels for them are slow, or missing.
 IN_FLOAT32 = {"mm", "bmm", "addmm", "baddbmm", "convolution", "convolution_backward"}
 
@@ -81,6 +87,8 @@ class Kernel:
             self.compute = partial(with_gpu_generator, operator)
 
     def __call__(self, *args, **kwargs):
+        if torch.get_deterministic_debug_mode() == 2 and NOT_DETERMINISTIC.match(self.name):
+            raise RuntimeError(f"{self.name} does not have a deterministic implementation, but ...")
         written = {}  # {id of a view: (the view, the argument)}
 
         def to_host(name: str, tensor: Tensor) -> Tensor:
@@ -236,6 +244,10 @@ GPU_ONLY = {
 LIBRARY = torch.library.Library("aten", "IMPL")  # its kernels last as long as it does
 
 
+def join_without_nccl(join: Callable, backend: str | None = None, **options) -> None:
+    join("gloo" if "nccl" in str(backend) else backend, **options)
+
+
 def replace_kernels() -> None:
     """Replace every CUDA kernel. This does not initialise CUDA, so the process can still fork."""
     for full_name in torch._C._dispatch_get_all_op_names():
@@ -251,6 +263,8 @@ def replace_kernels() -> None:
                 LIBRARY.impl(operator, Kernel(operator), "CUDA", allow_override=True)
     if "COVERAGE_PROCESS_START" in os.environ:  # coverage does not see autograd's own threads
         torch.autograd.set_multithreading_enabled(False)
+    join = torch.distributed.init_process_group
+    torch.distributed.init_process_group = partial(join_without_nccl, join)
     torch.backends.cudnn.enabled = False
     torch.backends.cuda.enable_flash_sdp(False)
     torch.backends.cuda.enable_mem_efficient_sdp(False)

@@ -104,18 +104,21 @@ def small_image(name: str) -> np.ndarray:
     return read_image(ROOT / "demo" / name)[::4, ::4].copy()
 
 
-def infer(system: str, model) -> np.ndarray:
-    """The main result of a network's `infer` on images of the demo."""
-    if system == "lbm":
+def infer(system: str, model, **precision) -> np.ndarray:
+    """The main result of a network's `infer` on images of the demo. precision: perhaps a `dtype`."""
+    dtype = precision.get("dtype")
+    if system == "stereo":
+        return model.infer(small_image("left.jpg"), small_image("right.jpg"), iters=2, **precision)
+    if system == "moge":
+        options = {"num_tokens": 50, "apply_mask": False, "use_fp16": not precision}
+        return model.infer(small_image("cup.jpg"), **options, **precision)["depth"]
+    if system == "mvdiff":
+        return model.infer(ROOT / "demo" / "object.png", steps=1, guidance=1, **precision)["normal"]
+    with torch.autocast("cuda", dtype, enabled=dtype is not None):
+        if system == "pi3":
+            return model.infer([small_image(f"shelf/color/0{i}.jpg") for i in (0, 1)])["points"]
         frames = sorted((ROOT / "demo" / "clip").iterdir())[:3]
         return model.infer(map(read_image, frames), 3)["tracks"]
-    if system == "stereo":
-        return model.infer(small_image("left.jpg"), small_image("right.jpg"), iters=2)
-    if system == "moge":
-        return model.infer(small_image("cup.jpg"), num_tokens=50, apply_mask=False)["depth"]
-    if system == "pi3":
-        return model.infer([small_image(f"shelf/color/0{i}.jpg") for i in (0, 1)])["points"]
-    return model.infer(ROOT / "demo" / "object.png", steps=1, guidance=1)["normal"]
 
 
 def infers_as_on_a_cpu(system: str) -> None:
@@ -179,7 +182,7 @@ def lbm_refuses_graphs_that_cannot_work() -> None:
 
 
 def times_a_step_with_graphs() -> None:
-    """As `make gpu` does."""
+    """As bench/bench.py does."""
     from bench.bench import measure, read_config
 
     words = ["--config", "lbm/configs/tiny.yaml", "compile=off", "cuda_graphs=true"]
