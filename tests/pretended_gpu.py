@@ -27,6 +27,7 @@ Not simulated, and what happens instead:
   them again on the same memory.
 - mmcv's kernel: a stand-in checks the arguments.
 - NCCL, and any device but cuda:0: ranks share the one card and communicate by gloo.
+- Random orders of sums: `deterministic` only refuses the kernels that a real card refuses.
 - Races between streams, or with non_blocking copies: everything is finished when a call returns.
 - Speed, waits and running out of memory: bench/imagined_gpu.py counts kernels, waits and bytes, and
   bench/launches.py notes their grids and checks CUDA's limits of size.

@@ -36,7 +36,7 @@ from stereo.model import FoundationStereo
 from .comparing import Values, compare, plain_attention, sample_of
 from .processes import ROOT
 from .timing import free_gpu, measure, write_profile
-from .turns import Result, alone, folder, is_small, reserved, run_part
+from .turns import Result, alone, folder, hand_in, is_small, reserved, run_part
 
 Dtype = torch.dtype | None
 # The network, and a function that runs it. If its argument is true, that may do less work
@@ -112,7 +112,7 @@ def pi3(device: torch.device, dtype: Dtype, views: str) -> Inference:
     """So many views of 504x378 at once. At most 16 are compared, as float32 is slow."""
     with device:
         model = (
-            pi3_weights.load_model("small", device) if is_small() else Pi3(train_conf=True).eval()
+            pi3_weights.load_model("small", "cuda") if is_small() else Pi3(train_conf=True).eval()
         )
     count, height, width = (2, 28, 42) if is_small() else (int(views), 378, 504)
     whole = _texture(height, width + count)
@@ -131,7 +131,7 @@ def mvdiff(device: torch.device, dtype: Dtype) -> Inference:
     """Twelve views of an object at 256x256, in 50 steps with guidance. Five steps are compared."""
     with device:
         unet, frozen = (
-            mvdiff_weights.load_model("small", None, device) if is_small() else _wonder3d()
+            mvdiff_weights.load_model("small", None, "cuda") if is_small() else _wonder3d()
         )
     if dtype:
         mvdiff_weights.round_weights(unet, dtype)
@@ -176,7 +176,7 @@ def inference_part(system: str, *options: str) -> Result:
 
     def build(dtype: Dtype) -> Inference:
         torch.manual_seed(0)
-        set_tf32(False, in_convolutions=system == "pi3" and dtype is not None)  # as its infer.py
+        set_tf32(False, in_convolutions=bool(dtype) and system in ("pi3", "mvdiff"))  # as infer.py
         return _INFERENCES[system](device, dtype, *options)
 
     with reserved(3 if system == "lbm" else 10):
@@ -186,6 +186,7 @@ def inference_part(system: str, *options: str) -> Result:
         fast = _record(*build(dtype), is_plain=False)
         free_gpu()
     result = compare(exact, plain, fast, ignored=0.5 if system == "lbm" else 0.0)
+    hand_in(result)
 
     with alone():
         _, run = build(dtype)

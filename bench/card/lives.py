@@ -15,7 +15,7 @@ from PIL import Image
 
 from .commands import TORCHRUN, finish, logged, losses, run, start, wait_for_steps
 from .trainings import generate, words_of
-from .turns import Result, folder, is_small, reserved, run_part, scratch
+from .turns import Result, folder, is_small, run_part, scratch
 
 _EVALUATED = {"lbm": "tapvid_davis.pkl", "stereo": "val", "moge": "", "pi3": "val", "mvdiff": ""}
 _EVAL = {"pi3": "--kind tartanair", "mvdiff": "--steps 2"}
@@ -31,10 +31,9 @@ _MOST_DIFFERENCE = 0.01  # between the GPU's default precision and the CPU's flo
 
 def life_part(system: str) -> Result:
     data = generate(system, is_tiny=True)
-    with reserved(2):
-        stopped, last = _train(system, data)
-        _evaluate(system, data)
-        difference = _infer(system)
+    stopped, last = _train(system, data)
+    _evaluate(system, data)
+    difference = _infer(system)
     text = (
         f"stopped at step {stopped}, resumed to {last}; inference {difference:.0e} from the CPU's"
     )

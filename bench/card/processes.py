@@ -18,14 +18,12 @@ from typing import NamedTuple
 from .turns import Result
 
 ROOT = Path(__file__).resolve().parents[2]
-PREPARING = 0.62  # the share of all time that a part may take before its turn
-_TURN = 0.15  # and in it
+PREPARING = 0.62  # the share of the remaining time that a part may take before its turn
+_TURN = 0.15  # the share of all time that a turn may take
 _NO_MEMORY = re.compile(r"OutOfMemoryError|CUDA.* out of memory|CU[A-Z]+_STATUS_\w*ALLOC\w*_FAILED")
 
 
-class Part(NamedTuple):
-    words: list[str]  # of Python
-    after: str = ""  # a part that must have prepared first, as it fills the compiler's cache
+Part = list[str]  # the words after `python`
 
 
 class Machine(NamedTuple):
@@ -67,7 +65,8 @@ def run(
                 for name in _startable(queue, running, machine.at_once):
                     place = re.sub(r"\W+", "_", name)
                     folders = out / place, Path(scratch, place)
-                    running[name] = _start(queue.pop(name), *folders, PREPARING * seconds, machine)
+                    limit = PREPARING * (deadline - time.monotonic())
+                    running[name] = _start(queue.pop(name), *folders, limit, machine)
                 _pass_turn(running, _TURN * seconds)
                 time.sleep(0.05)
             for name in list(running):
@@ -80,9 +79,7 @@ def run(
 def _startable(queue: dict[str, Part], running: dict[str, _Running], at_once: int) -> list[str]:
     if any(it.turn for it in running.values()):  # all that wait are timed before more parts start
         return []
-    unprepared = {*queue, *(name for name, it in running.items() if it.is_busy())}
-    ready = [name for name, part in queue.items() if part.after not in unprepared]
-    return ready[: at_once - len(running)]
+    return list(queue)[: at_once - len(running)]
 
 
 def _pass_turn(running: dict[str, _Running], seconds: float) -> None:
@@ -107,7 +104,7 @@ def _start(part: Part, folder: Path, scratch: Path, seconds: float, machine: Mac
     variables["PART_IS_SMALL"] = str(int(machine.is_small))
     with open(folder / "output.txt", "wb") as output:
         process = subprocess.Popen(
-            [sys.executable, *part.words],
+            [sys.executable, *part],
             bufsize=0,
             stdin=subprocess.PIPE,
             stdout=output,
@@ -130,14 +127,17 @@ def _finish(it: _Running) -> Result:
     now = time.monotonic()
     times = {"part_s": now - it.begin} | ({"turn_s": now - it.turn} if it.turn else {})
     file = it.folder / "result.json"
-    if code == 0 and file.exists():
-        return json.loads(file.read_text(encoding="utf-8")) | times
+    result = json.loads(file.read_text(encoding="utf-8")) if file.exists() else {}
+    if code == 0 and result:
+        return result | times
     if code is not None:
         output = (it.folder / "output.txt").read_text(encoding="utf-8", errors="replace")
-        return {"error": reason_of(output, code)} | times
-    if it.is_waiting():
-        return {"error": "no time was left to time it"} | times
-    return {"error": f"it hangs or is too slow: ended after {now - it.begin:.0f} s"} | times
+        error = reason_of(output, code)
+    elif it.is_waiting():
+        error = "no time was left to time it"
+    else:
+        error = f"it hangs, or had too little time: ended after {now - it.begin:.0f} s"
+    return {"error": error} | result | times  # a wrong result tells more
 
 
 def kill_marked(name: str, value: str) -> None:

@@ -19,7 +19,7 @@ from mvdiff.nets.vae import AutoencoderKL
 
 from .comparing import Values, compare, plain_attention, sample_of
 from .timing import free_gpu, measure, write_profile
-from .turns import Result, alone, folder, is_small, reserved, run_part
+from .turns import Result, alone, folder, hand_in, is_small, reserved, run_part
 
 # The GiB that a step takes with checkpointing: in float32, and with the default precision
 _GIB = {
@@ -56,6 +56,7 @@ def step_part(recipe: str, *options: str) -> Result:
         if system in _NO_DROPOUT:  # compiles what will be timed
             _record(recipe, [*options, *lean], device)
     result = compare(exact, plain, fast, ignored=0.5 if system == "lbm" else 0.0)
+    hand_in(result)
 
     with alone():
         step, state = _build(recipe, _config(recipe, list(options)), device)

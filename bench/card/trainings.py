@@ -33,7 +33,7 @@ RECIPES = {
     "pi3": "--config pi3/configs/train_pi3_lowres.yaml data.tartanair.root={data}"
     " data.weights.scannet=0 data.weights.co3d=0 data.image_num_range=[2,8] load_vggt=false"
     " val.samples.scannet=0 val.samples.co3d=0 val.samples.tartanair=0 freeze_encoder=false"
-    " batch_size=24",
+    " batch_size=24 clip_loss=0",
     "mvdiff": "--config mvdiff/configs/image.yaml data.root={data} init={data}/../pipeline"
     " from_scratch=true val.objects=0 val.train_objects=0 batch_size=8",
 }

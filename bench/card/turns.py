@@ -9,6 +9,7 @@ The other side of this is processes.py, which sets the environment variables.
 """
 
 import fcntl
+import itertools
 import json
 import os
 import sys
@@ -37,20 +38,27 @@ def is_small() -> bool:
 
 @contextmanager
 def reserved(gib: int) -> Iterator[None]:
-    """Claims GPU memory by locking a byte for each GiB, so that a crash gives it back."""
+    """Claims GPU memory by locking a byte for each GiB, so that a crash gives it back.
+
+    One part at a time collects bytes as they become free, or small claims would starve large ones.
+    """
     total = int(os.environ["PART_CARD_GIB"])
     gib = 1 if is_small() else min(gib, total)
     with open(scratch().parent / "memory.lock", "w", encoding="utf-8") as file:
-        while not any(_locks(file.fileno(), gib, start) for start in range(total - gib + 1)):
-            time.sleep(0.2)
+        fcntl.lockf(
+            file, fcntl.LOCK_EX, 1, total
+        )  # the byte after the last is the right to collect
+        held = set()
+        for byte in itertools.cycle(range(total)):
+            with suppress(OSError):  # another part has it
+                fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, byte)
+                held.add(byte)
+            if len(held) == gib:
+                break
+            if byte == total - 1:
+                time.sleep(0.1)
+        fcntl.lockf(file, fcntl.LOCK_UN, 1, total)
         yield
-
-
-def _locks(file: int, length: int, start: int) -> bool:
-    with suppress(OSError):
-        fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB, length, start)
-        return True
-    return False
 
 
 @contextmanager
@@ -65,5 +73,9 @@ def alone() -> Iterator[None]:
 
 def run_part(part: Callable[..., Result]) -> None:
     """Calls `part` with the command line's words. A result with "error" has failed."""
-    result = part(*sys.argv[1:])
+    hand_in(part(*sys.argv[1:]))
+
+
+def hand_in(result: Result) -> None:
+    """Stores a result, also an early one in case the part gets no turn."""
     (folder() / "result.json").write_text(json.dumps(result, indent=1), encoding="utf-8")

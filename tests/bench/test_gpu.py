@@ -1,17 +1,18 @@
-"""bench/gpu.py: the verdicts and exit codes of `make gpu`, mostly with stand-ins for trainings."""
+"""bench/gpu.py and bench/card/: the turns, verdicts and exit codes of `make gpu`, first with
+stand-ins for its parts, then rehearsed on the pretended GPU.
+"""
 
 import json
 import math
 import re
 import signal
-import subprocess
 import sys
 import time
-from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
 from types import SimpleNamespace
 
+import forks
 import numpy as np
 import pytest
 import torch
@@ -20,10 +21,12 @@ from repetitions import all_but
 from runs import ROOT, call, generated, run, start
 
 from bench import gpu
+from bench.card import processes, trainings
+from bench.card.comparing import compare
+from bench.card.processes import Machine, Part
+from bench.card.table import official_seconds, table
 from common.weights import NoRandomInit
 
-FALLING = np.linspace(8, 2, 40).tolist()
-TOO_LARGE = "does not fit this card"
 TRACEBACK = 'Traceback (most recent call last):\n  File "train.py", line 1, in <module>\n'
 HINTS = """
 CUDA kernel errors might be asynchronously reported at some other API call.
@@ -35,190 +38,126 @@ NO_MEMORY = {
     "driver": f"torch.AcceleratorError: CUDA error: out of memory{HINTS}",
     "cublas": "RuntimeError: CUDA error: CUBLAS_STATUS_ALLOC_FAILED when calling `cublasCreate`",
 }
-PARTS = ["step lbm", "train lbm"]
-LEARNS = """
-import sys, time
+BUG = "KeyError: 'depth'"
+ILLEGAL = "torch.AcceleratorError: CUDA error: an illegal memory access was encountered"
+HEAD = """
+import os, subprocess, sys, time
+from bench.card.turns import alone, folder, hand_in, reserved, run_part
 
-for step in range(41, 6000):
-    with open(sys.argv[1], "a") as file:
-        print('{"step": %d, "loss/loss": %r}' % (step, 80 / step), file=file)
-    time.sleep(0.01)
+def note(event):
+    with open(folder().parent / "events", "a") as file:
+        print(folder().name, event, file=file)
+
+def part():
+    note("starts")
+    {}
+    return {{"text": "fine"}}
+
+run_part(part)
 """
-HANGS = "import time; time.sleep(60)"
+TIMED = """time.sleep({})
+    note("is prepared")
+    with alone():
+        note("is timed")
+        time.sleep(0.1)
+        note("was timed")"""
 
 
-def ending(error: str) -> str:
-    """A program that fails as Python does with this exception."""
-    return f"import sys; sys.exit({TRACEBACK + error!r})"
+def part(body: str = "pass") -> Part:
+    return ["-S", "-c", HEAD.format(body)]
+
+
+def ending(error: str) -> Part:
+    """A part that fails as Python does with this exception."""
+    return part(f"sys.exit({TRACEBACK + error!r})")
 
 
 @pytest.fixture
-def make_gpu(tmp_path_factory, tmp_path, monkeypatch, capsys):
-    """A function that runs the command. lbm's training logs `losses`; it and every step then run
-    `program`. The other trainings learn until they are stopped.
-    """
-    launch = gpu.launch
+def make_gpu(tmp_path, monkeypatch, capsys):
+    """A function that runs the command with these parts, on a card of 10 GiB."""
     monkeypatch.setattr(signal, "signal", lambda *_: None)
-    monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
-    monkeypatch.setattr(gpu, "generate", lambda *_: tmp_path)
-    clock = SimpleNamespace(**vars(time) | {"sleep": lambda _: time.sleep(0.01)})
-    monkeypatch.setattr(gpu, "time", clock)
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    monkeypatch.setattr(torch.cuda, "get_device_name", lambda: "Some Card")
+    monkeypatch.setattr(gpu, "_ENDING", 0)
 
-    def make_gpu(*parts, losses=FALLING, program="pass") -> SimpleNamespace:
-        started = {}
-        running = []
-
-        def start(system, data, workspace, small):
-            workspace.mkdir(parents=True)
-            with open(workspace / "metrics.jsonl", "w") as file:
-                for step, loss in enumerate(losses if system == "lbm" else FALLING, 1):
-                    row = loss if isinstance(loss, dict) else {"loss/loss": loss}
-                    print(json.dumps({"step": step} | row), file=file)
-            assert system not in started
-            running.append(1 + sum(it.poll() is None for it in started.values()))
-            code = program if system == "lbm" else LEARNS
-            with open(workspace / "output.txt", "w") as file:
-                started[system] = launch(["-S", "-c", code, str(workspace / "metrics.jsonl")], file)
-            if code not in (LEARNS, HANGS):
-                started[system].wait()
-            return started[system]
-
-        def step(*_) -> dict:
-            gpu.python("-S", "-c", program)
-            return {"measured": "1 s"}
-
-        monkeypatch.setattr(gpu, "ROOT", tmp_path_factory.mktemp("root"))
-        monkeypatch.setattr(gpu, "start", start)
-        monkeypatch.setattr(gpu, "step_beside_plan", step)
-        code = call(gpu.main, *parts, "--small", "--seconds", 0.01, "--out", tmp_path)
+    def make_gpu(parts: dict, *words, seconds=120, at_once=8) -> SimpleNamespace:
+        monkeypatch.setattr(gpu, "all_parts", lambda _: parts)
+        monkeypatch.setattr(gpu, "_machine", lambda _: Machine(at_once, 10, False))
+        events = tmp_path / "some-card" / "events"
+        events.parent.mkdir(exist_ok=True)
+        events.write_text("")
+        code = call(gpu.main, *words, "--minutes", seconds / 60, "--out", tmp_path)
         screen = capsys.readouterr().out
-        assert screen.endswith((tmp_path / "cpu-small.md").read_text())
-        rows = dict(re.findall(r"(?m)^\| (.*?) \| (.*?) \|", screen)[1:])
-        return SimpleNamespace(
-            code=code, screen=screen, rows=rows, started=started, running=running
-        )
+        assert (tmp_path / "some-card.md").read_text() in screen
+        rows = dict(re.findall(r"(?m)^\| (.*?) \|.*\| (.*) \|$", screen)[1:])
+        return SimpleNamespace(code=code, rows=rows, events=events.read_text().splitlines())
 
     return make_gpu
 
 
-@pytest.mark.parametrize("parts", [[], ["train"], ["train", "train pi3"]], ids=str)
-def test_the_trainings_run_one_at_a_time(make_gpu, parts):
-    result = make_gpu(*parts)
-    assert list(result.started) == list(gpu.TRAIN) and result.running == [1] * 5
-    assert all(process.poll() is not None for process in result.started.values())
-    assert result.code == 0 and f"{len(result.rows)} passed, 0 failed" in result.screen
-    assert re.search(r"roughly \d+ min", result.screen.splitlines()[0])
+# ------------------------------------------------------------------------------ turns
 
 
-BUG = "KeyError: 'depth'"
-NO_HOST_MEMORY = "RuntimeError: DefaultCPUAllocator: can't allocate memory"
-ILLEGAL = "torch.AcceleratorError: CUDA error: an illegal memory access was encountered"
-KILLED = "import os; print('lbm ...', flush=True); os.kill(os.getpid(), 9)"
-CRASHES = {  # a program, and the reason in the table
+def test_timings_wait_for_all_other_work_and_take_turns(make_gpu):
+    check = part('time.sleep(0.5); note("is checked")')
+    result = make_gpu({"a": part(TIMED.format(0)), "b": part(TIMED.format(0.3)), "c": check})
+    assert result.code == 0 and result.rows == dict.fromkeys("abc", "fine")
+    assert result.events[-4:] == ["a is timed", "a was timed", "b is timed", "b was timed"]
+
+
+def test_a_small_machine_runs_one_part_after_another(make_gpu):
+    events = make_gpu(dict.fromkeys("ab", part(TIMED.format(0))), at_once=1).events
+    assert [event[0] for event in events] == list("aaaabbbb")
+
+
+def test_parts_that_do_not_fit_together_wait_for_each_other(make_gpu):
+    body = 'with reserved({}): note("takes"); time.sleep(0.3); note("gives")'
+    events = make_gpu({"a": part(body.format(6)), "b": part(body.format(99))}).events
+    assert [it.split()[1] for it in events if "starts" not in it] == ["takes", "gives"] * 2
+
+
+# ------------------------------------------------------------------------------ failures
+
+CRASHES = {  # a part, and the reason in the table
     "bug": (ending(BUG), BUG),
-    "host memory": (ending(NO_HOST_MEMORY), NO_HOST_MEMORY),
     "after a caught lack": (ending(f"{NO_MEMORY['allocator']}\n{TRACEBACK}{BUG}"), BUG),
     "hints below the error": (ending(ILLEGAL + HINTS), ILLEGAL),
-    "killed": (KILLED, "killed by signal 9"),
+    "under torchrun": (ending(f"[rank0]: {BUG}\ntorch.errors.ChildFailedError: \n==="), BUG),
+    "killed": (part("os.kill(os.getpid(), 9)"), "killed by signal 9"),
+    "in its turn": (part("with alone(): os.kill(os.getpid(), 9)"), "killed by signal 9"),
+    "after a wrong result": (part("hand_in({'error': 'wrong'}); sys.exit(3)"), "wrong"),
+    "without a result": (part("print('bye'); sys.exit()"), "bye"),
+    **{kind: (ending(error), "it does not fit this card") for kind, error in NO_MEMORY.items()},
 }
 
 
-@pytest.mark.parametrize("part", PARTS)
-@pytest.mark.parametrize("program, reason", CRASHES.values(), ids=CRASHES)
-def test_a_crash_fails_and_the_next_part_runs(make_gpu, part, program, reason):
-    result = make_gpu(part, "train pi3", program=program)
-    assert result.code == 1 and "1 passed, 1 failed, 0 too large" in result.screen
-    assert result.rows[part].startswith(f"FAILED: {reason}")
+@pytest.mark.parametrize("crash, reason", CRASHES.values(), ids=CRASHES)
+def test_a_crash_fails_and_the_other_parts_run(make_gpu, crash, reason):
+    result = make_gpu({"a": crash, "b": part(TIMED.format(0))})
+    assert result.code == 1 and result.rows == {"a": f"FAILED: {reason}", "b": "fine"}
 
 
-@pytest.mark.parametrize("rows", [0, 1, 40])
-def test_a_training_that_hangs_fails_and_is_ended(make_gpu, rows, monkeypatch):
-    monkeypatch.setattr(gpu, "LIMIT", 0.02)
-    result = make_gpu("train lbm", losses=FALLING[:rows], program=HANGS)
-    assert result.code == 1 and result.rows["train lbm"].startswith("FAILED")
-    assert result.started["lbm"].poll() is not None
+@pytest.mark.parametrize("context", ["reserved(1)", "alone()"])
+def test_a_hang_fails_and_ends_with_its_workers(make_gpu, context, monkeypatch):
+    monkeypatch.setattr(processes, "PREPARING", 2 / 120)
+    monkeypatch.setattr(processes, "_TURN", 1 / 120)
+    worker = 'subprocess.Popen(["sleep", "60"], start_new_session=True)'  # as torchrun's
+    hang = part(f"note({worker}.pid)\n    with {context}: time.sleep(60)")
+    result = make_gpu({"a": hang, "b": part(TIMED.format(0))})
+    assert result.code == 1 and "hangs" in result.rows["a"] and result.rows["b"] == "fine"
+    (pid,) = re.findall(r"\d+", " ".join(result.events))
+    assert not forks.is_alive(int(pid))
 
 
-def test_a_training_that_goes_on_logging_passes(make_gpu):
-    result = make_gpu("train lbm", program=LEARNS)
-    assert result.code == 0 and int(result.rows["train lbm"].split()[0]) > len(FALLING)
-
-
-NOT_FINITE = [None, math.nan, math.inf, {"loss/loss": 3.0, "loss_max": None}]
-RISING = [np.linspace(2, 39, rows).tolist() for rows in (2, 6, 9, 10, 200)]
-FAILING = {  # {the reason in the table: courses of the loss}
-    "no step": [[]],
-    "loss is 0": [[0.0], [0.0] * 40, [*FALLING, *[0.0] * 20], [*FALLING, *[0.0, 0.0, 1.0] * 7]],
-    "loss is constant": [[3.5] * 2, [3.5] * 40, [*FALLING, *[1.5] * 20]],
-    "not finite by step 21": [[*FALLING[:20], row, *FALLING[20:]] for row in NOT_FINITE],
-    "loss rose": [*RISING, [2.0, 45.0, *np.linspace(2, 39, 60).tolist()]],  # after an early spike
-}
-
-
-@pytest.mark.parametrize("reason, losses", [(key, it) for key in FAILING for it in FAILING[key]])
-def test_a_training_that_does_not_learn_fails(make_gpu, reason, losses):
-    result = make_gpu("train lbm", losses=losses)
-    assert result.code == 1 and reason in result.rows["train lbm"]
-
-
-LEARNING = {
-    "one row of 0": [*FALLING, 0.0],
-    "two equal rows": [*FALLING, FALLING[-1]],
-    "tiny losses": [1e-9 * loss for loss in FALLING],
-}
-
-
-@pytest.mark.parametrize("kind", LEARNING)
-def test_a_falling_loss_passes_without_a_mark(make_gpu, kind):
-    result = make_gpu("train lbm", losses=LEARNING[kind])
-    assert result.code == 0 and "did not fall" not in result.screen
-
-
-@pytest.mark.parametrize("losses", [np.linspace(5, 7, 30).tolist(), [3.0, 3.1] * 20])
-def test_a_loss_that_did_not_fall_is_marked_in_its_row_and_in_the_summary(make_gpu, losses):
-    for _ in range(2):  # the second time, from the stored results
-        result = make_gpu("train lbm", "train pi3", losses=losses)
-        summary = re.search(r".*2 passed.*", result.screen)[0]
-        assert result.code == 0 and "train lbm" in summary and "train pi3" not in summary
-        assert [name for name, row in result.rows.items() if "did not fall" in row] == ["train lbm"]
-
-
-@pytest.mark.parametrize("rows", [1, 2, 5, 10, 60])
-def test_noise_is_no_failure(rows, tmp_path):
-    """Level losses that vary by 15 %. The longer runs end in a spike."""
-    for losses in np.random.default_rng(0).lognormal(1, 0.15, (50, rows)):
-        losses[-1] *= 20 if rows >= 10 else 1
-        lines = [json.dumps({"step": i, "loss/loss": it}) for i, it in enumerate(losses, 1)]
-        (tmp_path / "metrics.jsonl").write_text("\n".join(lines) + '\n{"step": ')
-        assert gpu.learnt(tmp_path, None).startswith(f"{rows} steps, loss ")
-
-
-@pytest.mark.parametrize("part", PARTS)
-@pytest.mark.parametrize("kind", NO_MEMORY)
-def test_a_part_that_does_not_fit_neither_passes_nor_fails(make_gpu, part, kind):
-    result = make_gpu(part, program=ending(NO_MEMORY[kind]))
-    assert result.code == 0 and result.rows == {part: TOO_LARGE}
-    assert "0 passed, 0 failed, 1 too large" in result.screen
-
-
-def test_a_lack_of_memory_does_not_excuse_the_tests(make_gpu, monkeypatch):
-    program = ending(NO_MEMORY["allocator"])
-    monkeypatch.setattr(gpu, "gpu_tests", lambda: gpu.python("-S", "-c", program))
-    assert make_gpu("tests").code == 1
-
-
-@pytest.mark.parametrize("error", [BUG, NO_MEMORY["allocator"]])
-def test_a_rerun_repeats_only_the_training_that_has_not_passed(make_gpu, error):
-    make_gpu("train", program=ending(error))
-    again = make_gpu("train")
-    assert list(again.started) == ["lbm"] and "5 passed, 0 failed, 0 too large" in again.screen
-
-
-def test_the_trainings_that_ran_side_by_side_are_repeated(make_gpu, tmp_path):
-    earlier = {"train": {"measured": {"train lbm": "40 steps, loss 2 -> 39"}, "minutes": 5}}
-    (tmp_path / "cpu-small.json").write_text(json.dumps(earlier))
-    result = make_gpu("train")
-    assert len(result.started) == 5 and "2 -> 39" not in result.screen
+def test_it_ends_in_time_and_a_rerun_goes_on(make_gpu, monkeypatch):
+    monkeypatch.setattr(processes, "PREPARING", 100)
+    begin = time.monotonic()
+    parts = {"a": part(), "b": part("time.sleep(60)"), "c": part()}
+    result = make_gpu(parts, seconds=2, at_once=1)
+    assert time.monotonic() - begin < 30 and result.code == 1
+    assert result.rows["a"] == "fine" and "no time was left" in result.rows["c"]
+    again = make_gpu(parts | {"b": part()}, at_once=1)
+    assert again.code == 0 and again.events == ["b starts", "c starts"]
 
 
 @pytest.mark.parametrize(
@@ -227,80 +166,132 @@ def test_the_trainings_that_ran_side_by_side_are_repeated(make_gpu, tmp_path):
 def test_results_of_other_versions_are_not_shown_as_new(make_gpu, owner, name, tmp_path):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(owner, name, "0.1")
-        assert make_gpu(*PARTS).code == 0
-        assert not make_gpu(*PARTS).started
-    earlier = (tmp_path / "cpu-small.json").read_text()
-    result = make_gpu("train lbm", program=ending(BUG))
-    assert result.code == 1 and list(result.rows) == ["train lbm"]
-    assert earlier in [file.read_text() for file in tmp_path.iterdir()]
+        assert make_gpu({"a": part(), "b": part()}).code == 0
+    earlier = (tmp_path / "some-card.json").read_text()
+    result = make_gpu({"a": ending(BUG), "b": part()}, "a")
+    assert result.code == 1 and list(result.rows) == ["a"]
+    assert earlier in [file.read_text() for file in tmp_path.glob("*.json*")]
 
 
-@pytest.mark.parametrize("has_pytest", [False, True])
-def test_without_pytest_only_the_tests_fail(make_gpu, has_pytest, monkeypatch):
-    gpu_tests = gpu.gpu_tests
-
-    def on_a_gpu() -> dict:
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(torch.cuda, "is_available", lambda: True)
-            patch.setattr(gpu, "python", lambda *_: "3 passed")
-            patch.setitem(sys.modules, "pytest", pytest if has_pytest else None)
-            return gpu_tests()
-
-    monkeypatch.setattr(gpu, "gpu_tests", on_a_gpu)
-    result = make_gpu("tests", "train lbm")
-    assert result.code == (not has_pytest) and "FAILED" not in result.rows["train lbm"]
-    assert ("3 passed" if has_pytest else "pip install pytest") in result.rows["tests"]
+def test_an_edit_of_the_code_is_another_version(tmp_path, monkeypatch):
+    monkeypatch.setattr(gpu, "ROOT", tmp_path)
+    (tmp_path / "lbm").mkdir()
+    before = gpu._versions()
+    (tmp_path / "lbm" / "model.py").write_text("edited")
+    assert gpu._versions() != before
 
 
-def test_a_measured_step_stands_beside_its_plan(monkeypatch):
-    """Whose figures are those of the card at hand, counted before."""
-
-    def python(*words: str) -> str:
-        assert words[:2] == ("bench/bench.py", "lbm")
-        Path(words[-1]).write_text(json.dumps({"rows": [{"step_s": 0.5, "peak_gib": 12.0}]}))
-        return ""
-
-    way = {"memory_gb": [11.0, 19.0], "step_s_on": {"h100": [0.3, 1.4], "h200": [0.25, 1.2]}}
-    plans = {"lbm": {"configured": "false", "checkpointing": {"false": way}}}
-    plans["lbm"]["estimate"] = {"kernels_s": 0.4}
-    monkeypatch.setattr(gpu, "python", python)
-    monkeypatch.setattr(gpu, "read_plans", lambda: plans)
-    result = gpu.step_beside_plan("lbm", "nvidia-h200", small=False)
-    assert result["measured"] == "0.50 s, 12.0 GB"
-    assert result["planned"] == "0.25 to 1.2 s, 11 to 19 GB on h200"
-    row = "| step lbm | 0.50 s, 12.0 GB | 0.40 s of eager kernels on h100 | 0.25 to 1.2 s, "
-    assert row in gpu.table({"step lbm": result | {"minutes": 1}})
+def test_parts_are_chosen_by_name_or_by_their_beginning():
+    parts = gpu.all_parts(0)
+    assert list(gpu.choose(parts, ["step lbm"])) == ["step lbm"]
+    assert len(gpu.choose(parts, ["life", "infer pi3"])) == 7 and gpu.choose(parts, []) == parts
+    with pytest.raises(ValueError, match="unknown part lives"):
+        gpu.choose(parts, ["lives"])
 
 
-def test_a_card_is_known_by_its_name_and_memory():
-    names = ("nvidia-a100-pcie-40gb", "nvidia-a100-sxm4-80gb", "nvidia-geforce-rtx-4090", "other")
-    assert [gpu.card_of(name) for name in names] == ["a100-40", "a100-80", "4090", "h100"]
+def test_each_timed_part_has_the_official_time_beside_it():
+    official = official_seconds("nvidia-h200")
+    timed = {name for name in gpu.all_parts(0) if name.startswith(("step", "infer"))}
+    assert timed - official.keys() == {"step lbm, CUDA graphs"} and not official_seconds("other")
+    figures = {"s": 0.5, "min_s": 0.4, "max_s": 0.6, "gib": 9, "kernel_s": 0.3, "outputs": 0.01}
+    row = table({"step lbm, CUDA graphs": figures | {"launches": 7, "waits": 1}}, official)
+    assert "| 0.5 | 0.4-0.6 | 2.17 | 4.3 | 9.0 | 0.3 | 7 | 1 | " in row
 
 
-def test_a_command_that_takes_too_long_ends_with_its_workers(tmp_path, monkeypatch):
-    script = """
-import subprocess, sys
-worker = subprocess.Popen(["sleep", "60"])
-open(sys.argv[1], "w").write(str(worker.pid))
-worker.wait()
-"""
-    monkeypatch.setattr(gpu, "LIMIT", 0.8)
-    with pytest.raises(subprocess.TimeoutExpired):
-        gpu.python("-c", script, str(tmp_path / "worker"))
-    stat = Path("/proc", (tmp_path / "worker").read_text(), "stat")
-    with suppress(OSError):  # it is gone
-        while " Z " not in stat.read_text():  # nor killed
-            time.sleep(0.01)
+def test_measuring_does_not_import_the_simulator(tmp_path):
+    code = "import sys, bench.gpu, bench.card.steps, bench.card.inferences; print(*sys.modules)"
+    modules = run("-c", f"import sys; sys.path.append({str(ROOT)!r}); {code}", cwd=tmp_path).split()
+    assert "bench.recipes" in modules and "bench.imagined_gpu" not in modules
 
 
-# ------------------------------------------------------------------------------ the real scripts
+# ------------------------------------------------------------------------------ verdicts
+
+
+@pytest.mark.parametrize(
+    "plain, fast, fails",
+    [
+        (1.03, 1.05, False),
+        (1.0, 1.005, False),
+        (1.01, 1.05, True),  # the fast path is wrong
+        (1.5, 1.5, True),  # a kernel of both is
+        (1.0, math.nan, True),
+        (math.inf, 1.0, True),
+    ],
+)
+def test_the_comparison_with_float32(plain, fast, fails):
+    values = [{"outputs/x": factor * torch.arange(9.0)} for factor in (1, plain, fast)]
+    assert ("error" in compare(*values)) == fails
+
+
+@pytest.fixture
+def verdict(tmp_path):
+    def verdict(losses: list) -> dict:
+        rows = [it if isinstance(it, dict) else {"loss/loss": it} for it in losses]
+        lines = [json.dumps({"step": step} | row) for step, row in enumerate(rows, 1)]
+        (tmp_path / "metrics.jsonl").write_text("\n".join([*lines, '{"step": ']))
+        return trainings.verdict(tmp_path)
+
+    return verdict
+
+
+FALLING = np.linspace(8, 2, 40).tolist()
+NOT_FINITE = [None, math.nan, math.inf, {"loss/loss": 3.0, "loss_max": None}]
+RISING = [np.linspace(2, 39, rows).tolist() for rows in (2, 6, 9, 10, 200)]
+FAILING = {  # {the reason in the table: courses of the loss}
+    "no step": [[]],
+    "loss is 0": [[0.0], [0.0] * 40, [*FALLING, *[0.0] * 20], [*FALLING, *[0.0, 0.0, 1.0] * 7]],
+    "loss is constant": [[3.5] * 2, [3.5] * 40, [*FALLING, *[1.5] * 20]],
+    "not finite by step 21": [[*FALLING[:20], row, *FALLING[20:]] for row in NOT_FINITE],
+    "loss rose": [*RISING, [2.0, 45.0, *np.linspace(2, 39, 60).tolist()]],  # after an early spike
+    "skipped": [[3.0, {"loss/loss": 2.0, "train/skipped": 2}]],
+}
+
+
+@pytest.mark.parametrize("reason, losses", [(key, it) for key in FAILING for it in FAILING[key]])
+def test_a_training_that_does_not_learn_fails(verdict, reason, losses):
+    assert reason in verdict(losses)["error"]
+
+
+@pytest.mark.parametrize(
+    "losses", [[*FALLING, 0.0], [*FALLING, 2.0], [1e-9 * it for it in FALLING], [3.0, 3.1] * 20]
+)
+def test_an_ordinary_loss_passes(verdict, losses):
+    assert verdict(losses)["text"].startswith(f"{len(losses)} steps")
+
+
+@pytest.mark.parametrize("rows", [1, 2, 5, 10, 60])
+def test_noise_is_no_failure(rows, verdict):
+    """Level losses that vary by 15 %. The longer runs end in a spike."""
+    for losses in np.random.default_rng(0).lognormal(1, 0.15, (50, rows)):
+        losses[-1] *= 20 if rows >= 10 else 1
+        assert "error" not in verdict(losses.tolist())
+
+
+# ------------------------------------------------------------------------------ the real parts
+
+
+def rehearse(out: Path, *parts: str, code: int = 0, **env: str) -> str:
+    words = ["bench/gpu.py", *parts, "--small", "--minutes", 50, "--out", out]
+    return run(*words, gpu="h100", code=code, timeout=3100, TRITON_INTERPRET="0", **env)
+
+
+@pytest.mark.expensive
+def test_a_rehearsal_of_each_kind_of_part(tmp_path):
+    output = rehearse(tmp_path, "life lbm", "step pi3-lowres", "infer stereo")
+    assert "3 passed, 0 failed" in output and "resumed to 10" in output
+    assert (tmp_path / "imagined-h100-small" / "infer_stereo" / "profile.txt").exists()
 
 
 @pytest.mark.slow
-def test_the_command(tmp_path):
-    output = run("bench/gpu.py", "step pi3-conf", "--small", "--out", tmp_path)
-    assert "1 passed, 0 failed" in output
-    assert output.splitlines()[-1].split(" | ")[1].endswith("GB counted")
+@pytest.mark.timeout(3200)
+def test_the_whole_rehearsal(tmp_path):
+    assert f"{len(gpu.all_parts(0))} passed, 0 failed" in rehearse(tmp_path)
+
+
+@pytest.mark.expensive
+def test_a_wrong_kernel_fails(tmp_path):
+    output = rehearse(tmp_path, "infer moge", code=1, WRONG_KERNEL="addmm")
+    assert re.search(r"infer moge .* FAILED: .* from float32", output)
 
 
 WITH_FEW_PACKAGES = """
@@ -324,76 +315,24 @@ for module, packages in metadata.packages_distributions().items():
     if installed.isdisjoint(map(canonicalize_name, packages)):
         sys.modules.setdefault(module, None)
 assert sys.modules["xdist"] is None
+sys.modules["av"] = None
 torch.cuda.is_available = lambda: True
 sys.exit(pytest.main(sys.argv[1:]))
 """
 
 
 @pytest.mark.slow
-def test_the_gpu_tests_are_collected_with_only_the_requirements_and_pytest(monkeypatch):
-    def collect(*words: str) -> str:
-        options = [*words[2:], "--collect-only", "-p", "no:cacheprovider"]
-        process = start("-c", WITH_FEW_PACKAGES, *options, PYTEST_DISABLE_PLUGIN_AUTOLOAD="1")
-        output, _ = process.communicate()
-        assert process.returncode == 0, output  # which is 5 if there is no test
-        return output
-
-    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
-    monkeypatch.setattr(gpu, "python", collect)
-    gpu.gpu_tests()
+def test_the_gpu_tests_are_collected_with_only_the_requirements_and_pytest():
+    files = [it for it in ROOT.glob("tests/*/test_*.py") if "mark." + "gpu" in it.read_text()]
+    options = ["tests/gpu", *files, "--collect-only", "-p", "no:cacheprovider"]
+    process = start("-c", WITH_FEW_PACKAGES, *options, PYTEST_DISABLE_PLUGIN_AUTOLOAD="1")
+    output, _ = process.communicate()
+    assert process.returncode == 0, output
 
 
-WITH_FAULT = """
-import runpy, sys, torch
-
-def fault(module, inputs, output):
-    if isinstance(module, torch.nn.Conv2d) and torch.is_grad_enabled():
-        {}
-
-torch.nn.modules.module.register_module_forward_hook(fault)
-sys.argv.pop(0)
-runpy.run_path(sys.argv[0], run_name="__main__")
-"""
-RAISE = "raise torch.OutOfMemoryError('CUDA out of memory. Tried to allocate 2.00 GiB.')"
-SCENES = dict.fromkeys(gpu.TRAIN, "--scenes 4 --val_scenes 0 --size 64x64")
+SCENES = dict.fromkeys(trainings.RECIPES, "--scenes 4 --val_scenes 0 --size 64x64")
 SCENES["pi3"] = "--scenes 1 --val_scenes 0 --frames 12 --size 48x64"
 SCENES["mvdiff"] = "--scenes 8 --size 32x32"
-
-
-@pytest.fixture
-def command(tmp_path_factory, tmp_path, monkeypatch):
-    """A function that returns the words with which a training is started, and its data."""
-    monkeypatch.setattr(gpu, "launch", lambda words, output: words)
-
-    def command(system: str, small: bool):
-        data = generated(tmp_path_factory, system, *SCENES[system].split())
-        return gpu.start(system, data, tmp_path / "run", small), data
-
-    return command
-
-
-@pytest.mark.expensive
-@pytest.mark.parametrize(
-    "fault, verdict",
-    [(RAISE, TOO_LARGE), ("return output * torch.nan", "FAILED: the loss was not finite")],
-    ids=["memory", "nan"],
-)
-def test_the_verdict_on_what_a_real_training_writes(fault, verdict, command, tmp_path):
-    words, data = command("lbm", small=True)
-    words += [f"data.root={data}/movi_f", "val.root=null", "workers=0", "max_steps=2"]
-    words += ["data.frames=2", "model.input_size=[64,64]"]
-    (tmp_path / "start.py").write_text(WITH_FAULT.format(fault))
-    code = int(fault == RAISE)
-    (tmp_path / "run/output.txt").write_text(run(tmp_path / "start.py", *words, code=code))
-    assert gpu.learnt(tmp_path / "run", code).startswith(verdict)
-
-
-def test_a_training_reports_its_own_hang_before_it_is_ended(tmp_path, monkeypatch):
-    monkeypatch.setattr(gpu, "launch", lambda words, output: words)
-    _, *words = gpu.start("lbm", tmp_path, tmp_path / "run", small=False)
-    assert 0 < import_module("lbm.train").parse(words).timeout < gpu.LIMIT / 2
-
-
 SHALLOW = {"pi3": "model.dec_depth=2 model.head_depth=1"}  # parts without pretrained weights
 
 
@@ -402,9 +341,11 @@ class Built(BaseException):
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("system", all_but(gpu.TRAIN, long=("stereo", "pi3")))
+@pytest.mark.parametrize(
+    "system", all_but(trainings.RECIPES, long=("stereo", "pi3", "moge", "mvdiff"))
+)
 def test_the_published_networks_are_built_without_a_download(
-    system, command, tmp_path, monkeypatch
+    system, tmp_path_factory, tmp_path, monkeypatch
 ):
     def built(*_, **__):
         raise Built
@@ -412,7 +353,16 @@ def test_the_published_networks_are_built_without_a_download(
     def download(url, *_, **__):
         pytest.fail(f"downloads {url}")
 
-    words, _ = command(system, small=False)
+    data = tmp_path / "data"
+    data.symlink_to(generated(tmp_path_factory, system, *SCENES[system].split()))
+    words = [
+        *trainings.words_of(system, data, False),
+        *trainings.QUIET,
+        f"workspace={tmp_path}/run",
+    ]
+    if system == "mvdiff":
+        run("-m", "bench.card.pipeline", tmp_path / "pipeline")
+        words.append(f"init={tmp_path / 'pipeline'}")
     train = import_module(f"{system}.train")
     monkeypatch.chdir(ROOT)
     monkeypatch.setenv("TORCH_HOME", str(tmp_path / "torch"))
@@ -423,54 +373,3 @@ def test_the_published_networks_are_built_without_a_download(
     monkeypatch.setattr(sys, "argv", [*words, "workers=0", *SHALLOW.get(system, "").split()])
     with NoRandomInit(), pytest.raises(Built):
         train.main()
-
-
-# The parts of `make gpu` with tiny networks. The pretended GPU has no fused attention, so this
-# notes whether cuDNN's is PyTorch's first choice and takes the call, and computes the plain one.
-TIMED = """
-import sys
-from functools import partial
-import torch
-import torch.nn.functional as F
-from torch.nn.attention import SDPBackend, sdpa_kernel
-from bench import bench, gpu, recipes
-
-recipe = sys.argv[1]
-system = recipes.RECIPES[recipe].system
-chosen, attend = set(), F.scaled_dot_product_attention
-
-def attention(*args):
-    is_first = SDPBackend(torch._C._get_sdp_priority_order()[0]) == SDPBackend.CUDNN_ATTENTION
-    call = torch.backends.cuda.SDPAParams(*args, None, 0.0, False, False)
-    chosen.add(is_first and torch.backends.cuda.can_use_cudnn_attention(call))
-    with sdpa_kernel(SDPBackend.MATH):
-        return attend(*args)
-
-def python(*words):
-    sys.argv = list(words)
-    bench.main()
-
-F.scaled_dot_product_attention, gpu.python = attention, python
-bench._has_real_gpu = lambda: True
-bench.recipe_words = lambda name: ["--config", f"{system}/configs/tiny.yaml", "amp=bf16"]
-gpu.SMALL[recipe] = "batch_size=2 data.resolution=[28,28] model.dec_depth=2"
-if system == "mvdiff":
-    gpu.SMALL[recipe] = "batch_size=1 data.resolution=16 model.num_views=2"
-    gpu.SMALL[recipe] += " model.block_out_channels=[64,64] model.layers_per_block=1"
-    recipes.AutoencoderKL = partial(recipes.AutoencoderKL, 3, 3, 4, [32] * 4, 1)
-    recipes.CLIPVision = partial(recipes.CLIPVision, 32, 32, 1, 2, patch_size=112)
-parts = gpu.all_parts("imagined-h100", 1, small=True)
-for name in (f"step {recipe}, cuDNN attention", f"step {recipe}"):
-    chosen.clear()
-    result = parts[name]()
-    assert result["figures"]["step_s"] > 0
-    print(f"{name}: {any(chosen)}")
-"""
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("recipe", ["pi3-lowres", "mvdiff-image"])
-def test_make_gpu_times_a_step_with_and_without_cudnn_attention(recipe, tmp_path):
-    (tmp_path / "timed.py").write_text(TIMED)
-    output = run(tmp_path / "timed.py", recipe, gpu="h100", PYTHONPATH=str(ROOT))
-    assert f"step {recipe}, cuDNN attention: True" in output and f"step {recipe}: False" in output

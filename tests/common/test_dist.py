@@ -221,6 +221,7 @@ def test_the_back_end_is_named_and_a_slow_one_explained(other, backend, words, m
     assert ("--nproc_per_node" in capsys.readouterr().out) == (backend == "gloo")
 
     monkeypatch.setattr(torch.distributed, "get_backend", lambda: backend)
+    monkeypatch.setattr(torch.distributed, "is_initialized", lambda: True)
     monkeypatch.setattr(dist, "world_size", lambda: 2)
     cfg = SimpleNamespace(amp="off", allow_tf32=False, deterministic=False)
     assert dist.set_backend(cfg, torch.device("cpu")).endswith(f"2 processes over {words}")

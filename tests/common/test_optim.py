@@ -97,3 +97,26 @@ def test_averages_of_short_runs_span_a_tenth_of_them():
     assert ema_decay(0, 0.999, False) == 0 and ema_decay(1, 0.999, False) == 0.999
     assert ema_decay(10**6, 0.999, True) == 0.999
     assert ema_decay(90, 0.999, True) == pytest.approx(0.91)
+
+
+@pytest.mark.parametrize(
+    "options, is_fused",
+    [
+        ({"type": "AdamW"}, True),
+        ({"type": "Adam", "foreach": True}, False),
+        ({"type": "Adagrad"}, False),
+    ],
+)
+def test_only_adam_is_fused_by_default(options, is_fused):
+    optimizer = optim.build_optimizer(torch.nn.Linear(1, 1), options | {"params": [{"lr": 0.1}]})
+    assert bool(optimizer.defaults["fused"]) == is_fused
+
+
+@pytest.mark.parametrize(
+    "options, group",
+    [({}, {"fused": False}), ({}, {"foreach": True}), ({"fused": True, "foreach": True}, {})],
+)
+def test_kernels_that_train_py_cannot_step_are_refused(options, group):
+    section = {"type": "AdamW", "params": [{"lr": 0.1, **group}], **options}
+    with pytest.raises(ValueError, match=r"optimizer\.f"):
+        optim.build_optimizer(torch.nn.Linear(1, 1), section)

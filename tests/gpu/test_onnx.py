@@ -45,6 +45,7 @@ INPUTS = {
 def test_an_onnx_file_runs_on_the_scripts_device(name, device, index, runtime, root, tmp_path):
     words = [*(root / it for it in INPUTS[name]), "--onnx", tmp_path / "model.onnx"]
     words += ["--out", tmp_path / "out", *(["--device", device] if device else [])]
+    words += ["--no_video"] * (name == "lbm")
     with pytest.MonkeyPatch.context() as patch, pytest.raises(Opened) as opened:
         patch.setattr(sys, "argv", ["infer.py", *map(str, words)])
         patch.setattr(dist, "start", lambda chosen: torch.device("cpu"))

@@ -4,6 +4,7 @@ import csv
 import errno
 import os
 import shutil
+import sys
 from argparse import Namespace
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -246,3 +247,12 @@ def test_uncertain_points_are_unknown_and_hidden_ones_hidden(tmp_path):
     _, _, visible, known = open_source(tmp_path)
     assert visible.tolist() == [[True, False, False, False]]
     assert known.tolist() == [[True, False, True, False]]
+
+
+def test_a_folder_of_images_needs_pyav_only_for_the_video(tmp_path, monkeypatch):
+    monkeypatch.setitem(sys.modules, "av", None)
+    words = ["lbm/infer.py", "demo/clip", "--checkpoint", "small", "--grid", 2, "--max_frames", 2]
+    output = script(*words, "--out", tmp_path, code=2)
+    assert "--no_video" in output and not list(tmp_path.iterdir())
+    script(*words, "--out", tmp_path, "--no_video")
+    assert np.load(tmp_path / "tracks.npz")["tracks"].shape == (2, 4, 2)

@@ -13,6 +13,7 @@ from torch._ops import OpOverload
 HALF = (torch.float16, torch.bfloat16)
 CPU = torch.device("cpu")
 aten = torch.ops.aten
+WRONG_KERNEL = os.environ.get("WRONG_KERNEL")  # an operator to spoil in 16 bits, for `make gpu`
 
 # CUDA "kernels" that only allocate or describe memory. They stay, as do those of views.
 KEPT = {"empty", "empty_strided", "resize_", "set_", "is_set_to", "record_stream"}
@@ -109,6 +110,8 @@ class Kernel:
         if "device" in kwargs:
             kwargs["device"] = CPU
         result = self.compute(*args, **kwargs)
+        if self.name == WRONG_KERNEL and result.dtype in HALF:
+            result = result.roll(1, -1)
         for view, tensor in written.values():
             if view.shape != tensor.shape:  # an empty `out`
                 host_view(tensor.resize_(view.shape)).copy_(view)

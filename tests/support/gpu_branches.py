@@ -225,7 +225,8 @@ def gets_the_fast_kernels() -> None:
     calls = calls_of("stereo")
     pools = [args for name, args in calls.calls if name == "avg_pool2d"]
     assert pools and not any(any(args[3]) for args in pools if len(args) > 3)  # see `halve`
-    assert {x.ndim for x in calls.inputs("native_batch_norm")} == {4}
+    normalised = calls.inputs("native_batch_norm") + calls.inputs("cudnn_batch_norm")
+    assert {x.ndim for x in normalised} == {4}
     model, inputs = build("stereo")
     steps = []  # from channel to channel
     for part in (model.corr_stem, model.cnet, model.update_block.encoder):
@@ -376,4 +377,5 @@ def large_factors_are_resized_on_the_cpu() -> None:
 
 
 if __name__ == "__main__":
+    torch.backends.cudnn.allow_tf32 = False  # on a real card, float32 would have three digits
     globals()[sys.argv[1]](*sys.argv[2:])

@@ -90,6 +90,7 @@ def sets_the_backend() -> None:
     from pi3.train import parse
 
     os.environ.pop("CUBLAS_WORKSPACE_CONFIG", None)
+    torch.backends.cudnn.allow_tf32 = True  # PyTorch's default
     device = dist.start()
     assert not torch.backends.cuda.matmul.allow_tf32 and not torch.backends.cudnn.allow_tf32
     for words in ([], ["allow_tf32=false"], ["allow_tf32=true"]):
@@ -105,7 +106,7 @@ def small_image(name: str) -> np.ndarray:
 
 
 def infer(system: str, model, **precision) -> np.ndarray:
-    """The main result of a network's `infer` on images of the demo. precision: perhaps a `dtype`."""
+    """The main result of a network's `infer` on images of the demo. precision: {} or a `dtype`."""
     dtype = precision.get("dtype")
     if system == "stereo":
         return model.infer(small_image("left.jpg"), small_image("right.jpg"), iters=2, **precision)
@@ -191,4 +192,5 @@ def times_a_step_with_graphs() -> None:
 
 
 if __name__ == "__main__":
+    torch.backends.cudnn.allow_tf32 = False  # on a real card, float32 would have three digits
     globals()[sys.argv[1]](*sys.argv[2:])
