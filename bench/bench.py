@@ -66,7 +66,7 @@ def imagine_compiled(
 
 
 def asks_to_compile(cfg: Config) -> bool:
-    """Whether a count should be of compiled code: not for lbm's default, as it takes minutes."""
+    """Whether a count should be of compiled code: not for `auto`, as it takes minutes."""
     return cfg.compile in (True, "on")
 
 

@@ -250,15 +250,13 @@ def configured_step(
 ) -> tuple[Callable[[], object], Trained, dict]:
     """(a function that makes a step of a training, what it trains, its batch on the CPU).
 
-    compiling: follow `cfg.compile`, as train.py does. built_on: draw the weights and the batch
-    there instead, which a GPU does far faster. parts: in place of the system's PARTS.
+    compiling: follow `compile` and `checkpointing: auto`, as train.py does. built_on: draw the
+    weights and the batch there, which a GPU does far faster. parts: in place of PARTS.
     """
     train = importlib.import_module(f"{system}.train")
     move = move or (lambda module: module.to(device))
     log = Logger("unused", unit="image" if system == "pi3" else "sample")
     log.text = partial(print, file=sys.stderr)
-    if system == "moge":  # whose step compiles its losses by this option
-        cfg.compile = cfg.compile and compiling
     torch.use_deterministic_algorithms(False)  # an earlier step of this process may have asked
     dist.set_backend(cfg, torch.device(device))
     saved = {} if built_on and system == "moge" else _NO_WEIGHTS  # a resume would draw no weights
@@ -287,7 +285,8 @@ def configured_step(
         describe_kernel(cfg.model.msda, device)
     getattr(train, "set_training_mode", lambda *_: model.train())(model, cfg)
     if compiling:
-        train.speed_up(model, cfg, *[dtype] * (system == "lbm"), log)
+        frozen = {"frozen": options["frozen"]} if system == "mvdiff" else {}
+        train.speed_up(model, cfg, *[dtype] * (system == "lbm"), log, **frozen)
     net = train.distribute(model, cfg)
     options |= {"batches": [batch] * cfg.accumulation, "optimizers": [optimizer], "scaler": scaler}
     options |= {"skips": Skips(cfg.max_bad_steps, log), "step": 0, "total_steps": 1000}

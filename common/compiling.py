@@ -17,6 +17,28 @@ from . import scope
 _LIMIT = "torch._dynamo hit config."  # how Dynamo's warning about too many graphs begins
 
 
+def is_wanted(cfg: Any, model: torch.nn.Module, steps: float, least: int = 2000) -> bool:
+    """Whether `cfg.compile` asks to compile for a run of so many steps.
+
+    `auto` does on a GPU, from `least` steps on. On an H200, compiling takes up to three minutes,
+    which 500 to 1,300 of the published steps repay.
+    """
+    if cfg.compile != "auto":
+        return cfg.compile in (True, "on")
+    return next(model.parameters()).is_cuda and steps >= least and not cfg.deterministic
+
+
+def use_dynamic_sizes() -> None:
+    """Keeps the graphs of `dynamic=True` few, until the command ends."""
+    import torch._dynamo
+    from torch.fx.experimental import _config as shapes
+
+    # Several kinds of attention, with and without gradients, exceed the default limit
+    scope.set_attribute(torch._dynamo.config, "cache_size_limit", 64)
+    scope.set_attribute(shapes, "use_duck_shape", False)  # sizes that are equal by chance
+    scope.set_attribute(torch._dynamo.config, "specialize_float", True)  # or each is traced twice
+
+
 def can_compile(tell: Callable[[str], None]) -> bool:
     """Whether torch.compile works with this PyTorch and Python. If not, `tell` gets the reason.
 

@@ -88,7 +88,7 @@ def for_step(cfg: Config) -> str:
     """Returns a line with the first three remedies that the run does not use yet."""
     is_pi3 = "num_dec_blk_to_checkpoint" in cfg
     remedies = []
-    if cfg.get("checkpointing") not in (True, "on", "features"):
+    if cfg.get("checkpointing") not in (True, "on", "auto", "features"):
         graphs = " with cuda_graphs=false" if cfg.get("cuda_graphs") else ""
         remedies.append(f"checkpointing=true{graphs}")
     remedies += _for_pi3(cfg) if is_pi3 else []
@@ -98,7 +98,10 @@ def for_step(cfg: Config) -> str:
         remedies.append("amp=bf16" if is_pi3 else "amp=fp16")  # FSDP refuses fp16
     sizes = [key for key in _SIZES if find(cfg, key) not in (MISSING, None)]
     remedies += [f"smaller samples ({key})" for key in sizes[:1]]
-    return f"Out of memory in training: try {', then '.join(remedies[:3])} (docs/planning.md)"
+    line = f"Out of memory in training: try {', then '.join(remedies[:3])} (docs/planning.md)"
+    if cfg.get("checkpointing") == "auto":
+        line += ". If the log says that checkpointing is off, turn it on first"
+    return line
 
 
 def _for_pi3(cfg: Config) -> list[str]:

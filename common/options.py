@@ -554,7 +554,7 @@ def _split(
                 text = "false"
             elif not rest or rest[0].startswith("--"):
                 text = "true"  # a switch
-            elif isinstance(default, bool) and "=" in rest[0]:
+            elif (isinstance(default, bool) or default in ("auto", "on", "off")) and "=" in rest[0]:
                 text = "true"  # followed by key=value
             else:
                 text = rest.pop(0)

@@ -13,6 +13,7 @@ from common import options as parsing
 from common.command_line import Idle, add_group, check_choice, check_loss_rows, check_numbers
 from common.command_line import follows_data, groups_naming, idle_encoder_rate, inherited, inside
 from common.command_line import is_overridden, number_of, only_entry, path_of, put, put_default
+from common.command_line import take_auto_switches
 from common.options import Given, Options, Schema, yield_to
 from common.run_data import RunData
 from common.weights import NoRandomInit, ancestor_of
@@ -61,6 +62,7 @@ def _refuse_replaced_rates(cfg: Options) -> None:
 
 
 def _translate(cfg: Options) -> None:
+    take_auto_switches(cfg, "compile")
     cfg.model = with_given_arguments(cfg.defaults.model, cfg)
     check_loss_rows(cfg)
     command_line.check_sections(cfg)

@@ -22,6 +22,7 @@ from .nets.attention import Transformer2D
 from .nets.blocks import Embedding, MidBlock
 from .nets.clip import CLIPVision
 from .nets.diffusion import Diffusion
+from .nets.graphs import Replay
 from .nets.host import in_float32
 from .nets.levels import DownBlock, UpBlock
 from .nets.norms import GroupNorm
@@ -287,11 +288,12 @@ def sample(
         camera = torch.cat((camera, camera))
     latent = latent[:, None, None]
     tokens = embedding[:, None, None, None]
+    replay = Replay()
     x = noise()
     for t in diffusion.timesteps(steps):
         noisy = torch.cat((x, x)) if guidance != 1 else x
         time = torch.full((len(noisy), 1, 1), t, device=x.device)
-        output = unet(noisy, time, latent, tokens, camera)["prediction"].float()
+        output = replay(unet, unet, noisy, time, latent, tokens, camera)["prediction"].float()
         if guidance != 1:
             without, with_picture = output.chunk(2)
             output = without + guidance * (with_picture - without)
@@ -318,7 +320,13 @@ def sampler(
         latent = encoded["condition_mean"]
         shape = (*batch["camera"].shape[1:3], *latent.shape[1:])
         rngs = [torch.Generator().manual_seed(seed) for seed in batch["seed"].tolist()]
-        noise = lambda: torch.stack([torch.randn(shape, generator=g) for g in rngs]).to(device)
+
+        def noise() -> Tensor:
+            drawn = torch.stack([torch.randn(shape, generator=g) for g in rngs])
+            if device.type == "cuda":  # so that the host does not wait for the step before
+                return drawn.pin_memory().to(device, non_blocking=True)
+            return drawn.to(device)
+
         inputs = (latent, encoded["embedding"], batch["camera"], noise)
         # Autocast's cache would hold a second copy of the weights
         with torch.autocast(device.type, dtype, enabled=dtype is not None, cache_enabled=False):

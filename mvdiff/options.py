@@ -5,7 +5,7 @@ from pathlib import Path
 
 from common import config
 from common import options as parsing
-from common.command_line import Idle, check_choice, check_numbers, put
+from common.command_line import Idle, check_choice, check_numbers, put, take_auto_switches
 from common.options import NULLABLE, Options, Schema
 from common.user_data import is_class
 from common.weights import ancestor_of, read_weights
@@ -47,6 +47,7 @@ def complete(cfg: Options, warn: Callable[[str], None] = print) -> None:
 
 
 def _translate(cfg: Options) -> None:
+    take_auto_switches(cfg, "checkpointing", "compile")
     if cfg.model.num_views is None:  # as in Wonder3D's files
         cfg.model.num_views = cfg.defaults.model.num_views
     if cfg.amp == "no":

@@ -9,7 +9,7 @@ from typing import Any
 from common import options as parsing
 from common.command_line import SWITCH, Idle, check_choice, check_numbers, check_steps
 from common.command_line import idle_encoder_rate, is_overridden, path_of, put, put_default
-from common.command_line import refuse_mixture
+from common.command_line import refuse_mixture, take_auto_switches
 from common.config import Config
 from common.options import NULLABLE, Given, Options, Schema, yield_to
 from common.weights import ancestor_of
@@ -47,6 +47,7 @@ def complete(cfg: Options, say: Callable[[str], None] = print) -> None:
 
 
 def _translate(cfg: Options) -> None:
+    take_auto_switches(cfg, "checkpointing", "compile")
     check_steps(cfg)
     check_choice(cfg, "parallel", ("ddp", "fsdp"))
     check_choice(cfg, "conf_init", ("random", "point_decoder"))

@@ -14,6 +14,7 @@ from common import options as parsing
 from common.command_line import Idle, add_group, beside, check_choice, check_loss_rows
 from common.command_line import check_numbers, follows_data, groups_naming, idle_encoder_rate
 from common.command_line import inherited, is_overridden, number_of, only_entry, path_of, put
+from common.command_line import take_auto_switches
 from common.options import Given, Options, Schema
 from common.weights import ancestor_of
 
@@ -126,6 +127,7 @@ def _refuse_replaced_rates(cfg: Options) -> None:
 
 
 def _translate(cfg: Options) -> None:
+    take_auto_switches(cfg, "checkpointing", "compile")
     check_loss_rows(cfg)
     command_line.check_sections(cfg)
     if "type" not in cfg.optimizer:

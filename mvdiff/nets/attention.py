@@ -8,6 +8,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from .attend import attend
 from .norms import GroupNorm, LayerNorm
 
 
@@ -30,7 +31,7 @@ class Attention(nn.Module):
         parts = self.to_q(x), self.to_k(context), self.to_v(context)
         # (N, T, C) -> (N, heads, T, C / heads)
         parts = [part.unflatten(-1, (self.heads, -1)).transpose(1, 2) for part in parts]
-        return self.to_out(F.scaled_dot_product_attention(*parts).transpose(1, 2).flatten(2))
+        return self.to_out(attend(parts[0], parts[1], parts[2]).transpose(1, 2).flatten(2))
 
 
 class GEGLU(nn.Module):

@@ -97,6 +97,13 @@ def _choose_settings(pipeline: Pipeline, sets: RunData, saved: State) -> setting
 # ------------------------------------------------------------------------------ validation
 
 
+def _sampler(model: nn.Module, frozen: Frozen, cfg: Options, guidance: float) -> Sampler:
+    """Samples as eval.py does: eagerly, as each size of a batch would be compiled again."""
+    dtype = dist.inference_dtype(cfg.amp, next(model.parameters()).device)
+    generate = sampler(model, frozen, cfg.val.steps, guidance, cfg.val.eta, dtype)
+    return torch.compiler.set_stance("force_eager")(generate)
+
+
 def build_validation(
     model: nn.Module,
     frozen: Frozen,
@@ -109,7 +116,7 @@ def build_validation(
     cfg, say = workspace.cfg, workspace.log.text
     device = next(model.parameters()).device
     dtype = dist.inference_dtype(cfg.amp, device)
-    generate = sampler(model, frozen, cfg.val.steps, cfg.val.guidance[0], cfg.val.eta, dtype)
+    generate = _sampler(model, frozen, cfg, cfg.val.guidance[0])
     measures = MEASURES[1:] if cfg.data.pred_type == "color" else MEASURES
     rows = 4 if cfg.data.pred_type in ("joint", "mix") else 2  # of views, in an object's image
     return Validation(
@@ -157,7 +164,6 @@ def build_sampling(
     """
     cfg, log = workspace.cfg, workspace.log
     device = next(model.parameters()).device
-    dtype = dist.inference_dtype(cfg.amp, device)
     stored = settings.from_config(about["config"]) | about.get("inference", {})
     pictures = read_pictures(cfg, frozen, stored)
 
@@ -191,7 +197,7 @@ def build_sampling(
             return
         with log.timed("validation" if is_scored else "drawing"), eval_mode(model):
             for guidance in cfg.val.guidance:
-                generate = sampler(model, frozen, cfg.val.steps, guidance, cfg.val.eta, dtype)
+                generate = _sampler(model, frozen, cfg, guidance)
                 scale = f"cfg{guidance:.1f}"
                 for tag in shown:
                     if not (is_scored and tag == "val" and guidance == cfg.val.guidance[0]):

@@ -11,6 +11,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
+from .attend import attend
 from .dinov2 import LayerScale, Mlp
 from .rope import Rope, rotate
 
@@ -47,7 +48,7 @@ class Attention(nn.Module):
         q, k, v = qkv.unbind(2)  # each (B, L, heads, head_dim)
         q = self.q_norm(q).to(v.dtype)  # under autocast a plain LayerNorm returns float32
         k = self.k_norm(k).to(v.dtype)
-        x = attend(rotate(q, rope), rotate(k, rope), v)
+        x = attend_heads(rotate(q, rope), rotate(k, rope), v)
         return self.proj(x)
 
 
@@ -70,12 +71,12 @@ class CrossAttention(nn.Module):
         if rope is not None:
             q = rotate(q, tuple(table[: q.shape[1]] for table in rope))
             k = rotate(k, rope)
-        return self.proj(attend(q, k, v))
+        return self.proj(attend_heads(q, k, v))
 
 
-def attend(q: Tensor, k: Tensor, v: Tensor) -> Tensor:
+def attend_heads(q: Tensor, k: Tensor, v: Tensor) -> Tensor:
     """Queries (B, L, heads, head_dim), keys and values (B, M, heads, head_dim) -> (B, L, C)."""
-    x = F.scaled_dot_product_attention(q.transpose(1, 2), k.transpose(1, 2), v.transpose(1, 2))
+    x = attend(q.transpose(1, 2), k.transpose(1, 2), v.transpose(1, 2))
     return x.transpose(1, 2).flatten(2)
 
 

@@ -15,6 +15,8 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
+from .attend import attend
+
 SIZES = {
     "vits": {"embed_dim": 384, "depth": 12, "num_heads": 6},
     "vitb": {"embed_dim": 768, "depth": 12, "num_heads": 12},
@@ -39,7 +41,7 @@ class Attention(nn.Module):
         batch, tokens, dim = x.shape
         qkv = self.qkv(x).view(batch, tokens, 3, self.num_heads, dim // self.num_heads)
         q, k, v = qkv.unbind(2)  # transposing first would cost a copy in the backward pass
-        x = F.scaled_dot_product_attention(q.transpose(1, 2), k.transpose(1, 2), v.transpose(1, 2))
+        x = attend(q.transpose(1, 2), k.transpose(1, 2), v.transpose(1, 2))
         return self.proj(x.transpose(1, 2).reshape(batch, tokens, dim))
 
 
@@ -164,11 +166,12 @@ class DINOv2(nn.Module):
         grid = pos[:, 1:].unflatten(1, (side, side)).permute(0, 3, 1, 2)  # (1, D, side, side)
         if grid.is_cuda:
             # CUDA's kernel takes 5 ms on an H200, and its gradient is not deterministic. Resizing
-            # unit vectors gives each axis' weights. Autocast and TF32 leave float64 alone.
+            # unit vectors gives each axis' weights.
             units = torch.eye(side, device=grid.device)[None, ..., None]  # (1, side, side, 1)
             rows = self._bicubic(units, height, 2)[0, ..., 0]  # (side, height)
             columns = self._bicubic(units, width, 2)[0, ..., 0]
-            grid = (rows.double().T @ grid.double() @ columns.double()).float()
+            with torch.autocast("cuda", enabled=False):
+                grid = rows.T @ grid @ columns
         else:
             grid = self._bicubic(grid, height, width)
         return torch.cat([pos[:, :1], grid.flatten(2).mT], 1)

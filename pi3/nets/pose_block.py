@@ -7,7 +7,7 @@ Attention therefore depends on the relative pose of two cameras, but not on the 
 import torch
 from torch import Tensor, nn
 
-from .blocks import Attention, DecoderBlock, attend
+from .blocks import Attention, DecoderBlock, attend_heads
 from .geometry import inverse_poses
 from .rope import Rope, rope_tables, rotate, token_positions
 
@@ -86,5 +86,5 @@ def attend_within(q: Tensor, k: Tensor, v: Tensor, counts: list[int]) -> Tensor:
     """
     out = []
     for scene in zip(*(part.split(counts) for part in (q, k, v)), strict=True):
-        out.append(attend(*(part.flatten(0, 1)[None] for part in scene))[0])
+        out.append(attend_heads(*(part.flatten(0, 1)[None] for part in scene))[0])
     return torch.cat(out).view_as(q)

@@ -1,24 +1,28 @@
-"""Applies torch.compile to the transformer blocks, for `compile=true`.
+"""Applies torch.compile to the transformer blocks, for the option `compile`.
 
 The heads and the losses stay eager.
 """
 
+import math
 from typing import Any
 
-import torch
 from torch import nn
 
-from common import scope
-from common.compiling import can_compile, report_failures
+from common.compiling import can_compile, is_wanted, report_failures, use_dynamic_sizes
 from common.log import Logger
 from common.options import Options
 
 from ..nets import blocks, dinov2
+from .activations import choose_checkpointing
 
 
-def speed_up(model: nn.Module, cfg: Options, log: Logger) -> None:
-    """Compiles the transformer blocks of `model` in place. Call this before DDP."""
-    if not (cfg.compile and can_compile(log.text)):
+def speed_up(model: Any, cfg: Options, log: Logger, steps: float = math.inf) -> None:
+    """Decides `checkpointing: auto`, and compiles in place for a run of so many steps.
+
+    Call this on all ranks, after copying the model for an EMA, and before DDP.
+    """
+    choose_checkpointing(model, cfg, log)
+    if not (is_wanted(cfg, model, steps) and can_compile(log.text)):
         return
     report_failures(log.text)
     compile_blocks(model)
@@ -36,7 +40,6 @@ def compile_blocks(model: nn.Module, **options: Any) -> None:
 
     options: keyword arguments for torch.compile.
     """
-    # Per-view and global attention, with and without gradients, exceed the default graph limit
-    scope.set_attribute(torch._dynamo.config, "cache_size_limit", 64)
+    use_dynamic_sizes()  # views and sizes change in every step
     for block in transformer_blocks(model):
-        block.compile(**options)
+        block.compile(dynamic=True, **options)

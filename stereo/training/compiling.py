@@ -1,4 +1,4 @@
-"""Applies torch.compile to the GRU refinement iterations of a training step, for `compile=true`.
+"""Applies torch.compile to the GRU refinement iterations of a training step, for `compile`.
 
 Each iteration is two graphs, with the cost-volume gathers between them. The gathers stay eager:
 their backward pass accumulates into one gradient in place, which a graph would copy in every
@@ -6,6 +6,7 @@ iteration. The graphs work for any image size. The features, the cost volume, th
 validation and visualization run eagerly.
 """
 
+import math
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -14,20 +15,25 @@ import torch
 from torch import Tensor, nn
 from torch.func import functional_call
 
-from common.compiling import can_compile, report_failures
-from common.config import Config
+from common.compiling import can_compile, is_wanted, report_failures
 from common.log import Logger
+from common.options import Options
 
 from ..model import FoundationStereo, refine
 from ..nets.cost_volume import CostLookup, interpolate_planes, plane_index
 from ..nets.gru import ConvInParts
+from .activations import choose_checkpointing
 
 _AUTOCAST_LAYERS = (nn.Conv2d, nn.ConvTranspose2d, nn.Linear, ConvInParts)
 
 
-def speed_up(model: FoundationStereo, cfg: Config, log: Logger) -> None:
-    """Compiles the GRU refinement iterations if `cfg.compile` is enabled."""
-    if not (cfg.compile and can_compile(log.text)):
+def speed_up(model: FoundationStereo, cfg: Options, log: Logger, steps: float = math.inf) -> None:
+    """Decides `checkpointing: auto`, and compiles in place for a run of so many steps.
+
+    Call this on all ranks, after copying the model for an EMA, and before DDP.
+    """
+    choose_checkpointing(model, cfg, log)
+    if not (is_wanted(cfg, model, steps) and can_compile(log.text)):
         return
     report_failures(log.text)
     any_size = len(cfg.data.image_sizes or []) != 1

@@ -100,7 +100,6 @@ def build_validation(
         for source in sets.held_out:
             if key not in further_keys(source.pairs):
                 log.text(f"WARNING: {source.name} has no '{key}': validating without that input")
-    run = _predictor(model, cfg)
     # eval.py has no options for a part of a set, so it would print other scores
     parts = [it.path for it in cfg.val.datasets or () if _is_part(it)]
     whole_sets = [source for source in sets.held_out if source.path not in parts]
@@ -111,7 +110,7 @@ def build_validation(
         sets,
         last_step,
         measures=MEASURES,
-        score=lambda scored, drawn: validate(run, scored, cfg, drawn, log.text),
+        score=lambda scored, drawn: validate(_predictor(model, cfg), scored, cfg, drawn, log.text),
         sheet=_SHEET,
         eval_options=[_eval_options(source, cfg) for source in whole_sets],
         baseline=("SGBM (OpenCV)", lambda scored: validate(sgbm, scored, cfg)),
@@ -125,7 +124,9 @@ def _is_part(entry: dict[str, Any]) -> bool:
 
 
 def _predictor(model: Any, cfg: Options) -> Method:
-    """Runs the network as eval.py does, which uses 16 bits only on a GPU."""
+    """Runs the network as eval.py does, which uses 16 bits only on a GPU. The function holds a
+    CUDA graph's memory, so it must not outlive a validation.
+    """
     dtype = dist.inference_dtype(cfg.amp, model.device) if model.device.type == "cuda" else None
     return predictor(model, cfg.val.iters, dtype)
 

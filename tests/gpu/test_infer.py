@@ -173,7 +173,8 @@ from importlib import import_module
 from common import dist
 
 def amplify(layer, inputs, output):
-    return output * 1e6 if isinstance(layer, torch.nn.Conv2d) and len(layer.weight[0]) == 3 else None
+    if isinstance(layer, torch.nn.Conv2d) and layer.in_channels == 3:
+        return output * 1e6
 
 torch.nn.modules.module.register_module_forward_hook(amplify)
 sys.argv.pop(0)

@@ -42,7 +42,7 @@ NO_MMCV = "not mmcv (ModuleNotFoundError: No module named 'mmcv')"
         pytest.param({}, "0", f"torch, the slowest; {NO_MMCV}; not triton (", marks=pretended),
         ({"deterministic": "true"}, "1", "torch; mmcv and triton are not deterministic"),
         pytest.param({}, "1", f"triton; {NO_MMCV}", marks=slow),
-        pytest.param({"compile": "auto"}, "1", f"triton; {NO_MMCV}", marks=slow),
+        pytest.param({"compile": "on"}, "1", f"triton; {NO_MMCV}", marks=slow),
         pytest.param({"model.msda": "torch"}, "1", "torch, set by msda", marks=slow),
     ],
     ids=["fall-back", "deterministic", "triton", "triton-compiled", "set"],

@@ -39,6 +39,7 @@ def test_the_tests_for_a_real_gpu_pass(file, name):
 
 
 @pytest.mark.expensive
-def test_the_faults_of_a_real_gpu_stay_mended():
-    output = run("-m", "pytest", "tests/gpu/test_card.py", "-n0", "-m", "gpu", gpu="h100")
+@pytest.mark.parametrize("file", ["test_card.py", "test_speed.py"])
+def test_the_faults_and_fast_paths_of_a_real_gpu(file):
+    output = run("-m", "pytest", f"tests/gpu/{file}", "-n0", "-m", "gpu", gpu="h100")
     assert " passed" in output and "skipped" not in output

@@ -69,8 +69,9 @@ def test_make_has_the_targets_and_installs_the_versions_that_the_manual_names():
 
 
 def test_versions_have_numbers_and_the_manual_names_no_commits_of_ours():
+    # The first section may be that of the next version
     newest = re.findall(r"^## (\d+\.\d+)$", (ROOT / "CHANGELOG.md").read_text(), re.M)[:2]
-    assert common.__version__ in newest  # the first section may be that of the next version
+    assert common.__version__.removesuffix(".dev0") in newest
     assert f'\nversion = "{common.__version__}"\n' in (ROOT / "pyproject.toml").read_text()
     commits = re.findall(r"\b[0-9a-f]{7}\b", (ROOT / "tests/released/README.md").read_text())
     stored = (ROOT / "tests" / "released").glob("[0-9a-f]" * 7)

@@ -1,20 +1,18 @@
-"""training/compiling.py: the regions need no further graphs, and compute what eager code does."""
+"""training/compiling.py: the blocks need no further graphs, and compute what eager code does."""
 
 import copy
 import random
 
 import pytest
 import torch
-from moge_batches import TABLE, make_batch
+from moge_batches import make_batch
 from torch._dynamo.testing import CompileCounter
 
 from common.log import Logger
 from common.optim import make_ema
 from common.skips import Skips
 from moge import options, train
-from moge.loss import total_loss
-from moge.nets.regions import region, running
-from moge.training.compiling import compiled_losses, speed_up
+from moge.training.compiling import speed_up
 from moge.training.loss_table import CONFIGS
 
 pytestmark = pytest.mark.torch_from("2.14")  # older compilers lack the settings used here
@@ -57,24 +55,6 @@ def fresh_compiler():
     torch.compiler.reset()
 
 
-def test_a_region_is_handed_to_the_runner_only_inside_the_block():
-    inner = region(lambda x: x + 1)
-    outer = region(lambda x, *, factor: factor * inner(x))
-    calls = []
-
-    def runner(function, *args, **kwargs):
-        calls.append(args)
-        return function(*args, **kwargs)
-
-    with running(runner):
-        assert outer(1, factor=3) == 6
-        assert inner(5) == 6
-    with pytest.raises(TypeError), running(runner):
-        inner(None)
-    assert outer(2, factor=3) == 9
-    assert calls == [(1,), (5,), (None,)]
-
-
 def small_run(version: str, *words: str):
     """(model, cfg) of a published recipe, with a tiny network and few patches."""
     small = [*SMALL[version], "model.num_tokens_range=[12,40]", "allow_random_backbone=true"]
@@ -104,7 +84,7 @@ def micro_batch(labels: list[str], height: int, width: int) -> dict:
     return batch | {"position": torch.arange(len(labels)), "bad": []}
 
 
-def test_nothing_is_compiled_by_default():
+def test_a_cpu_compiles_nothing_by_default():
     model, cfg = small_run("v1")
     log = Logger("unused")
     speed_up(model, cfg, log)
@@ -116,7 +96,6 @@ def test_nothing_is_compiled_by_default():
 
 @pytest.mark.slow
 def test_no_new_graph_after_ten_steps():
-    """Both versions in one process: they share most graphs."""
     counter = CompileCounter()
     draw = random.Random(0)
     for version in ("v1", "v2"):
@@ -126,6 +105,7 @@ def test_no_new_graph_after_ten_steps():
         speed_up(model, cfg, log)
         take_step = stepper(model, cfg, log, ema)
         kinds = [label for label, row in cfg.loss.items() if row]
+        torch.compiler.reset()
         graphs = [counter.frame_count]
         with torch.compiler.set_stance(force_backend=counter):
             for step in range(14):
@@ -141,7 +121,7 @@ def test_no_new_graph_after_ten_steps():
             for other in (ema, copy.deepcopy(model)):  # validation, and a teacher
                 other.infer(torch.rand(3, 30, 50))
         assert graphs[0] < graphs[10] == counter.frame_count
-        assert log.early_lines == ["compile: on, for the encoder's blocks and the losses"]
+        assert log.early_lines == ["compile: on, for the encoder's blocks"]
 
 
 @pytest.mark.slow
@@ -153,25 +133,6 @@ def test_inductor_agrees_with_eager():
     log = Logger("unused")
     speed_up(model, cfg, log)
 
-    def losses_and_gradients(context, labels, *size):
-        out, batch = make_batch(labels, *size)
-        torch.manual_seed(0)
-        with context:
-            losses = total_loss(out, batch, TABLE)
-        return losses, torch.autograd.grad(losses["loss"], list(out.values()))
-
-    labels = ["synthetic", "lidar", "synthetic"]
-    graphs = set()
-    for case in ((labels, 40, 52), ([*labels, "synthetic"], 77, 45)):
-        losses, gradients = losses_and_gradients(compiled_losses(cfg), *case)
-        expected, expected_gradients = losses_and_gradients(running(None), *case)
-        assert losses["patch_4"].min() > 0
-        torch.testing.assert_close(losses, expected, rtol=1e-4, atol=1e-7)
-        for found, wanted in zip(gradients, expected_gradients, strict=True):
-            assert (found - wanted).norm() <= 1e-4 * wanted.norm()
-        graphs.add(torch._dynamo.utils.counters["stats"]["unique_graphs"])
-    assert len(graphs) == 1
-
     def points_and_gradient(model, image, tokens):
         points = model(image, tokens)["points"]
         gradients = torch.autograd.grad(points.sum(), list(model.backbone.blocks.parameters()))
@@ -182,4 +143,4 @@ def test_inductor_agrees_with_eager():
         results = [points_and_gradient(it, image, tokens) for it in (model, eager)]
         for found, wanted in zip(*results, strict=True):
             assert (found - wanted).norm() <= 1e-4 * wanted.norm()
-    assert log.early_lines == ["compile: on, for the encoder's blocks and the losses"]
+    assert log.early_lines == ["compile: on, for the encoder's blocks"]

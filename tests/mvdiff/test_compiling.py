@@ -39,8 +39,10 @@ def test_inductor_agrees_with_eager_code():
     unet = small_unet(block_out_channels=(16, 32)).train()
     expected = step(unet)
     lines = []
-    speed_up(unet, SimpleNamespace(compile=True), SimpleNamespace(text=lines.append))
+    speed_up(
+        unet, SimpleNamespace(compile=True, checkpointing=False), SimpleNamespace(text=lines.append)
+    )
     found = step(unet)
     for name, value in expected.items():
         assert (found[name] - value).norm() <= 1e-4 * value.norm() + 1e-6, name
-    assert lines == ["compile: on, for the UNet"]
+    assert lines == ["compile: on, for the UNet's blocks"]

@@ -39,7 +39,6 @@ def test_bench_compiles_what_the_trainer_compiles(name, tmp_path, tmp_path_facto
         return function
 
     monkeypatch.setattr(torch, "compile", record)
-    monkeypatch.setattr("moge.training.compiling._compiled", record)  # without its cache
     monkeypatch.setattr(f"{name}.training.compiling.report_failures", print)  # a global effect
     options = {"max_steps": 1, "workers": 0, "compile": "true"}
     if name == "moge":  # bench/ takes its size from the area
@@ -57,9 +56,11 @@ def test_bench_compiles_what_the_trainer_compiles(name, tmp_path, tmp_path_facto
 
 def test_bench_compiles_the_unet(monkeypatch):
     compiled = []
-    monkeypatch.setattr(torch.nn.Module, "compile", lambda module: compiled.append(module))
+    monkeypatch.setattr(torch.nn.Module, "compile", lambda module, **_: compiled.append(module))
     monkeypatch.setattr("mvdiff.training.compiling.report_failures", print)
     cfg = read_config("mvdiff", ["compile=true", "amp=off", "ema=false"])
     with torch.device("meta"):  # bench/ has it at the published size only
         trained = [configured_step("mvdiff", cfg, "meta", compiling=it)[1] for it in (False, True)]
-    assert compiled == [trained[1].model]
+    unet = trained[1].model
+    assert {*unet.down_blocks[2].attentions, *unet.up_blocks[3].resnets} < set(compiled)
+    assert set(compiled) < set(unet.modules())

@@ -21,7 +21,7 @@ PUBLISHED = {
     "lbm": (4, 16, 103_050, True, 1e-5),  # clips; 150 epochs of 687 steps
     "stereo": (32, 128, 200_000, True, 0.0),
     "moge-v1": (8, 256, 160_000, False, 0.01),
-    "moge-v2": (8, 128, 120_000, False, 0.01),
+    "moge-v2": (8, 128, 120_000, True, 0.01),
     "pi3-lowres": (8, 512, 64_000, True, 0.05),  # images
     "pi3-highres": (8, 192, 64_000, True, 0.05),
     "pi3-conf": (8, 384, 16_000, True, 0.05),

@@ -1,0 +1,57 @@
+"""`checkpointing: auto`: whether a training has room to keep its activations.
+
+Each folder estimates those of its largest batch in training/activations.py, from the peaks measured
+on an H200. The choice is made once, before the first step: a rank that ran out of memory could not
+try again, as the others would wait for it.
+"""
+
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import nn
+
+from .memory import free_memory
+from .ranks import gather
+
+_MARGIN = 1.2  # on the estimate, for the allocator's gaps and the kernels' workspaces
+_COPIES = 4  # of each trained weight, yet to come: its gradient, two moments and DDP's bucket
+
+
+def is_automatic(cfg: Any) -> bool:
+    """Whether all ranks have `auto`. Beside a node with another value, it recomputes."""
+    return all(gather(cfg.checkpointing == "auto"))
+
+
+def has_room(model: nn.Module, activations: float | None, say: Callable[[str], None]) -> bool:
+    """Whether all ranks' GPUs have room for so many bytes; None: unknown. Call this on all ranks,
+    with the networks on their devices.
+    """
+    device = next(model.parameters()).device
+    card, free = None, 0.0
+    if device.type == "cuda":
+        card, free = str(torch.cuda.get_device_properties(device).uuid), free_memory(device)
+    ranks = gather((card, free))
+    cards = [card for card, _ in ranks]
+    if None in cards:
+        return False
+    if activations is None:
+        say("checkpointing: on, as this network's memory was not measured")
+        return False
+    least = min(free / cards.count(card) for card, free in ranks)  # ranks may share a card
+    trained = sum(4 * weight.numel() for weight in model.parameters() if weight.requires_grad)
+    needed = _MARGIN * activations + _COPIES * trained
+    sizes = f"a step needs {needed / 2**30:.0f} GiB without it, and {least / 2**30:.0f} are free"
+    say(f"checkpointing: {'off' if needed <= least else 'on'}, as {sizes}")
+    return needed <= least
+
+
+def is_within(sizes: Any, published: Any) -> bool:
+    """Whether no integer in a section `model` exceeds that of the published network."""
+    if isinstance(sizes, dict):
+        limits = published if isinstance(published, dict) else {}
+        return all(is_within(value, limits.get(key)) for key, value in sizes.items())
+    if isinstance(sizes, list | tuple):
+        limits = published if isinstance(published, list) else [published] * len(sizes)
+        return len(sizes) <= len(limits) and all(map(is_within, sizes, limits))
+    return type(sizes) is not int or (type(published) is int and sizes <= published)

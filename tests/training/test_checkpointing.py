@@ -1,0 +1,133 @@
+"""`checkpointing: auto` keeps the activations on a card with room, and only there."""
+
+from importlib import import_module
+from types import SimpleNamespace
+
+import pytest
+import torch
+from torch import nn
+
+from bench import recipes
+from common import activations
+from common.activations import has_room, is_within
+from common.weights import NoRandomInit
+
+GIB = 2**30
+
+
+def model_on_a_gpu(trained: int = 0) -> nn.Module:
+    weight = SimpleNamespace(device=torch.device("cuda"), requires_grad=True, numel=lambda: trained)
+    return SimpleNamespace(parameters=lambda: iter([weight]))
+
+
+@pytest.fixture
+def free(monkeypatch):
+    """A function that gives this rank so many free GiB, and others theirs: (card, GiB)."""
+
+    def free(gib: float, *others: tuple[str, float]) -> None:
+        card = SimpleNamespace(uuid="own")
+        monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: card)
+        monkeypatch.setattr(activations, "free_memory", lambda _: gib * GIB)
+        ranks = [(name, size * GIB) for name, size in others]
+        gather = lambda own: [own, *ranks] if isinstance(own, tuple) else [own]
+        monkeypatch.setattr(activations, "gather", gather)
+
+    return free
+
+
+@pytest.mark.parametrize(
+    "others, trained, expected",
+    [
+        ([], 0, True),
+        ([("other", 13)], 0, True),
+        ([("other", 11)], 0, False),
+        ([("own", 20)], 0, False),  # two ranks share the card
+        ([], 0.6 * GIB, False),  # its gradients and moments are yet to come
+    ],
+)
+def test_the_fullest_card_decides(free, others, trained, expected):
+    free(20, *others)
+    lines = []
+    assert has_room(model_on_a_gpu(trained), 10 * GIB, lines.append) == expected
+    assert len(lines) == 1 and lines[0].startswith(f"checkpointing: {'off' if expected else 'on'}")
+
+
+@pytest.mark.parametrize("own, other", [("auto", False), (True, True)])
+def test_every_rank_learns_that_the_nodes_differ(own, other, monkeypatch):
+    """A rank that left out the collective would make the others hang."""
+    sent = []
+    monkeypatch.setattr(activations, "gather", lambda it: sent.append(it) or [it, other])
+    assert not activations.is_automatic(SimpleNamespace(checkpointing=own)) and len(sent) == 1
+
+
+def test_a_cpu_and_an_unknown_network_recompute(free):
+    assert not has_room(nn.Linear(1, 1), 1, pytest.fail)
+    free(1000)
+    assert not has_room(model_on_a_gpu(), None, print)
+
+
+def test_a_network_is_known_up_to_the_published_sizes():
+    published = {"dims": [64, 32], "head": {"depth": 2}, "name": "a"}
+    assert is_within({"dims": [48, 32], "head": None, "name": "b", "flag": True}, published)
+    for larger in ({"dims": [48, 64]}, {"dims": [8, 8, 8]}, {"head": {"depth": 3}}, {"new": 1}):
+        assert not is_within(larger, published)
+
+
+# On an H200, in GiB: the peak of reserved memory without recomputation; and of that, the weights
+# with their average and the frozen networks, which are on the card before the choice
+MEASURED = {
+    "stereo": (46.6, 1.7), "moge-v1": (20.1, 2.4), "moge-v2": (28.5, 2.5),
+    "pi3-lowres": (45.3, 3.4), "pi3-highres": (77.0, 3.4), "mvdiff-image": (58.3, 7.3),
+}  # fmt: skip
+
+
+def chosen(recipe: str, gib: float, free, monkeypatch, *options: str) -> bool:
+    """Whether the recipe's network recomputes with so much free memory."""
+    system = recipes.RECIPES[recipe].system
+    cfg = recipes.read_config(system, [*recipes.recipe_words(recipe), *options])
+    log = SimpleNamespace(text=print, detail=print)
+    with torch.device("meta"), NoRandomInit():
+        arguments, _, _ = recipes.PARTS[system](cfg, lambda module: module)
+        train = import_module(f"{system}.train")
+        model = train.build_model(cfg, recipes._NO_WEIGHTS, **arguments, log=log)
+    trained = sum(it.numel() for it in model.parameters() if it.requires_grad)
+    on_gpu = lambda _, *rest: has_room(model_on_a_gpu(trained), *rest)
+    monkeypatch.setattr(f"{system}.training.activations.has_room", on_gpu)
+    free(gib)
+    train.speed_up(model, cfg, log)
+    if system == "pi3":
+        return model.blocks_kept < len(model.decoder)
+    parts = [model] if system == "stereo" else model.modules()
+    return any(getattr(part, "checkpointing", False) for part in parts)
+
+
+@pytest.mark.expensive
+@pytest.mark.parametrize("recipe", MEASURED)
+def test_a_recipe_keeps_its_activations_only_with_a_margin(recipe, free, monkeypatch):
+    peak, held = MEASURED[recipe]
+    assert chosen(recipe, max(1.1 * peak, 23.5) - held, free, monkeypatch)
+    assert not chosen(recipe, 1.5 * peak - held, free, monkeypatch)
+
+
+@pytest.mark.expensive
+@pytest.mark.parametrize(
+    "recipe, option",
+    [
+        ("stereo", "checkpointing=true"),
+        ("stereo", "model.hidden_dims=[256,256,256]"),
+        ("moge-v1", "model.dim_upsample=[256,128,128]"),
+        ("pi3-lowres", "model.num_dec_blk_not_to_checkpoint=8"),
+    ],
+)
+def test_a_choice_or_a_larger_network_stays_recomputed(recipe, option, free, monkeypatch):
+    assert chosen(recipe, 1000, free, monkeypatch, option)
+
+
+@pytest.mark.parametrize("system", ["stereo", "pi3", "mvdiff"])
+def test_the_options_are_switches_too(system):
+    parse = import_module(f"{system}.options").parse
+    assert parse([]).checkpointing == parse(["compile=auto"]).compile == "auto"
+    cfg = parse(["--compile", "seed=1", "checkpointing=0"])
+    assert cfg.compile is True and cfg.checkpointing is False
+    with pytest.raises(ValueError, match="checkpointing"):
+        parse(["checkpointing=sometimes"])
