@@ -88,7 +88,8 @@ def for_step(cfg: Config) -> str:
     """Returns a line with the first three remedies that the run does not use yet."""
     is_pi3 = "num_dec_blk_to_checkpoint" in cfg
     remedies = []
-    if cfg.get("checkpointing") not in (True, "on", "auto", "features"):
+    may_keep = cfg.get("checkpointing") == "auto" and "cuda_graphs" in cfg  # as lbm mostly does
+    if may_keep or cfg.get("checkpointing") not in (True, "on", "auto", "features"):
         graphs = " with cuda_graphs=false" if cfg.get("cuda_graphs") else ""
         remedies.append(f"checkpointing=true{graphs}")
     remedies += _for_pi3(cfg) if is_pi3 else []
@@ -99,7 +100,7 @@ def for_step(cfg: Config) -> str:
     sizes = [key for key in _SIZES if find(cfg, key) not in (MISSING, None)]
     remedies += [f"smaller samples ({key})" for key in sizes[:1]]
     line = f"Out of memory in training: try {', then '.join(remedies[:3])} (docs/planning.md)"
-    if cfg.get("checkpointing") == "auto":
+    if cfg.get("checkpointing") == "auto" and not may_keep:
         line += ". If the log says that checkpointing is off, turn it on first"
     return line
 

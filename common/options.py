@@ -19,7 +19,7 @@ from typing import Any
 
 import yaml
 
-from . import config
+from . import config, system
 from .config import MISSING, Config, find, flatten, is_in
 
 INCLUDED = ("small", "base")  # the included models, for which own.yaml has sections
@@ -352,6 +352,8 @@ def build(schema: Schema, files: dict[Path, Config], typed: _Typed = ()) -> Opti
         section = cfg.init_section
         cfg = _merge(schema, files, typed, preset, has_lora=True)
         cfg.init_section = section
+    if "workers" in cfg and not source_of(cfg.sources, "workers"):  # more would only take turns
+        cfg.workers = min(cfg.workers, system.spare_cores())
     schema.translate(cfg)
     if cfg.get("overfit") and not cfg.is_typed("patience"):
         cfg.patience = 0  # held-out scores are expected to get worse

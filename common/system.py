@@ -38,6 +38,18 @@ STOP_SIGNALS = [each for each in signal.Signals if each.name in _STOPPING]
 RETRIES = (0.1, 0.2, 0.5, 1, 2, 4)  # seconds to wait before each retry on a file that is in use
 
 
+def cores() -> int:
+    """The number of cores that this process may use."""
+    if hasattr(os, "sched_getaffinity"):
+        return len(os.sched_getaffinity(0))
+    return os.cpu_count() or 1
+
+
+def spare_cores() -> int:
+    """This rank's share of the machine's cores, but for the one that feeds its GPU; at least 1."""
+    return max(1, cores() // int(os.environ.get("LOCAL_WORLD_SIZE", 1)) - 1)
+
+
 # ------------------------------------------------------------------------------ files
 
 

@@ -3,9 +3,10 @@
 python -m bench.card.tests scripts|marked
 """
 
-import os
 import sys
 from importlib.util import find_spec
+
+from common.system import cores
 
 from .commands import start
 from .processes import ROOT
@@ -18,7 +19,7 @@ def tests_part(which: str) -> Result:
     if not find_spec("pytest"):
         sys.exit("error: the tests need pytest: run pip install pytest pytest-xdist")
     words = ["-m", "pytest", "-p", "no:cacheprovider", "--basetemp", scratch() / "tests"]
-    processes = max(1, min(6, len(os.sched_getaffinity(0)) // 3)) if which == "scripts" else 1
+    processes = max(1, min(6, cores() // 3)) if which == "scripts" else 1
     if processes > 1 and find_spec("xdist"):
         words += ["-n", processes, "--dist", "worksteal"]
     if which == "scripts":

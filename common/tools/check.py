@@ -6,7 +6,6 @@ rule for stopping a run is in verdict.py.
 
 import argparse
 import json
-import os
 from argparse import Namespace
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ProcessPoolExecutor
@@ -23,7 +22,7 @@ from ..bars import progress_bar
 from ..errors import caught, is_io_error, plural
 from ..files.outputs import Item, Outputs, check_file, unstaged
 from ..files.tables import names_as_text
-from ..system import CAN_FORK
+from ..system import CAN_FORK, cores
 from ..verdict import Examine, Finding
 
 SCENES = 12  # number of scenes sampled without --all
@@ -111,13 +110,6 @@ def _map(
     # Forked workers inherit the function and its data set, so neither has to be pickled
     with ProcessPoolExecutor(workers, get_context("fork"), start_worker, (some,)) as pool:
         yield from pool.map(work, parts)
-
-
-def cores() -> int:
-    """The number of cores that this process may use."""
-    if hasattr(os, "sched_getaffinity"):
-        return len(os.sched_getaffinity(0))
-    return os.cpu_count() or 1
 
 
 def start_worker(some: Callable[[list[int]], list]) -> None:

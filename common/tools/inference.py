@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TypeVar
 
+import torch
 from tqdm import tqdm
 
 from .. import dist, scope, system
@@ -26,9 +27,11 @@ from ..draw import show_points
 from ..errors import in_one_line
 from ..files.outputs import Item, Outputs, unstaged
 from ..gpu import DEVICES
+from ..memory import free_ram
 from ..weights import INFER_NAMES
 
 T = TypeVar("T")
+_MOST_THREADS = 16  # more would wait for the GPU
 
 
 @dataclass(eq=False, kw_only=True)
@@ -57,6 +60,18 @@ def add_device_options(parser: ArgumentParser, amp: str | None, about: str = "")
     parser.add_argument("--device", help=DEVICES)
     words = f"mixed precision on a GPU, where on means fp16; default: {about or amp}"
     parser.add_argument("--amp", default=amp, choices=["off", "on", "bf16", "fp16"], help=words)
+
+
+def count_threads(device: torch.device, bytes_each: float) -> int:
+    """How many inputs to read, or to write, at a time. bytes_each: the memory that one takes.
+
+    A GPU is many times as fast as a core that writes its results, so each spare core gets one.
+    """
+    if device.type == "cpu":  # the network needs the cores
+        return 2
+    ranks = int(os.environ.get("LOCAL_WORLD_SIZE", 1))
+    fitting = free_ram() / ranks / max(2 * bytes_each, 1)  # for readers and writers
+    return int(max(2, min(system.spare_cores(), fitting, _MOST_THREADS)))
 
 
 def reported(done: Iterable[W], failed: list[str]) -> Iterator[W]:

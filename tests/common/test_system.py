@@ -14,6 +14,7 @@ from torch.torch_version import TorchVersion
 from common import system
 from common.compiling import can_compile
 from common.system import command
+from pi3.options import parse
 from moge.readers import read_index
 
 
@@ -89,3 +90,13 @@ def test_compiling_says_what_it_needs(monkeypatch):
     monkeypatch.setattr(torch, "compile", refuse)
     assert not can_compile(lines.append)
     assert "Python 3.15" in lines[0]
+
+
+@pytest.mark.parametrize(
+    "cores, ranks, words, workers",
+    [(64, 1, [], 16), (48, 8, [], 5), (1, 1, [], 1), (2, 1, ["workers=16"], 16)],
+)
+def test_the_default_of_workers_follows_the_cores(cores, ranks, words, workers, monkeypatch):
+    monkeypatch.setattr(system, "cores", lambda: cores)
+    monkeypatch.setenv("LOCAL_WORLD_SIZE", str(ranks))
+    assert parse(words).workers == workers

@@ -123,6 +123,24 @@ def test_a_choice_or_a_larger_network_stays_recomputed(recipe, option, free, mon
     assert chosen(recipe, 1000, free, monkeypatch, option)
 
 
+@pytest.mark.parametrize(
+    "gib, option, expected",
+    [
+        (23, "batch_size=4", False),  # as before on 24 GB
+        (15, "batch_size=4", True),
+        (23, "data.frames=48", True),
+        (15, "cuda_graphs=true", False),
+    ],
+)
+def test_lbm_recomputes_only_without_room(gib, option, expected, free):
+    model = model_on_a_gpu(18e6)
+    vars(model).update(device=torch.device("cuda"), backbone=SimpleNamespace(), checkpointing=False)
+    free(gib)
+    choose = import_module("lbm.training.activations").choose_checkpointing
+    choose(model, recipes.read_config("lbm", [option]), SimpleNamespace(text=print))
+    assert model.checkpointing == expected == hasattr(model.backbone, "checkpointing")
+
+
 @pytest.mark.parametrize("system", ["stereo", "pi3", "mvdiff"])
 def test_the_options_are_switches_too(system):
     parse = import_module(f"{system}.options").parse
