@@ -10,6 +10,7 @@ from that included model, and `with_lora` if `lora` is set.
 import os
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from functools import partial
@@ -19,7 +20,7 @@ from typing import Any
 
 import yaml
 
-from . import config, system
+from . import checkpoint, config, system
 from .config import MISSING, Config, find, flatten, is_in
 
 INCLUDED = ("small", "base")  # the included models, for which own.yaml has sections
@@ -46,12 +47,29 @@ def is_shipped(file: Path | None) -> bool:
     return file.resolve().name in f"{_IN_ALL} {others}".split()
 
 
+def is_of_run(file: Path) -> bool:
+    """Whether a file is the config.yaml in a run's folder."""
+    return file.name == "config.yaml" and file.with_name("checkpoint").is_dir()
+
+
+def shipped_values(schema: "Schema") -> list[tuple[str, Any]]:
+    """(dotted key, value) of all that the project's recipes set, in any of their sections."""
+    values = []
+    for file in filter(is_shipped, schema.defaults.parent.iterdir()):
+        tree = config.read(file)
+        for preset in INCLUDED:
+            for option in _merge(schema, {file: tree}, (), preset, has_lora=True).given:
+                values += flatten({option.key: option.value}, lists=True).items()
+    return values
+
+
 # ------------------------------------------------------------------------------ values
 
 TYPED = "the command line"  # as the source of an option
 # Options of all five trainers for which null means never, none or off
 NULLABLE = ("*_every", "keep_last", "grad_clip", "patience", "timeout", "max_bad_steps")
 NULLABLE += ("data.replay",)
+_NEW = ("latest", "none", None, False)  # values of `checkpoint` that name no other run
 
 
 @dataclass(frozen=True)
@@ -59,7 +77,8 @@ class Schema:
     """How one trainer takes its options: see its options.py."""
 
     # Lists every option. aliases.yaml beside it has the names that they have in other trainers:
-    # null means that the option has no meaning here, and a "?" that null in a file is ignored
+    # null means that the option has no meaning here, [VALUE] that only this value is implemented,
+    # and a "?" that null in a file is ignored
     defaults: Path
     # Sets the trainer's own keys from `shorthands`, and checks the values
     translate: Callable[["Options"], None] = lambda cfg: None
@@ -67,6 +86,7 @@ class Schema:
     free: Sequence[str] = ()  # sections that take any key, such as moge's `loss`
     nullable: Sequence[str] = NULLABLE  # patterns of the numbers and switches that may be null
     counts: Sequence[str] = ()  # numbers that must be at least 1
+    fractions: Sequence[str] = ()  # patterns of the numbers that must be at most 1
     required: Callable[["Options"], Iterable[str]] = lambda cfg: ()  # others that cannot be null
 
     # "small", "base" or "none": the included model that initial weights descend from
@@ -164,6 +184,24 @@ def yield_to(cfg: Options, switch: str, *keys: str) -> None:
     for given in later:
         if any(fnmatchcase(f"{given.key}.", f"{key}.*") for key in keys):
             cfg.assign(switch, False, given.file)
+
+
+def refuse_adapted(cfg: Options, switch: str, keys: Sequence[str], meant: Sequence[Any]) -> None:
+    """Raises ValueError in a new run if one file sets both `switch` and a size that it overrides.
+
+    keys: as for `yield_to`. meant: the sizes that own.yaml leaves to `switch` on purpose.
+    """
+    option = cfg.last_given(switch)
+    is_resumed = Path(cfg.workspace, "checkpoint").is_dir() or cfg.checkpoint not in _NEW
+    if not (find(cfg, switch) and option and option.file) or is_of_run(option.file) or is_resumed:
+        return
+    for given in [it for it in cfg.given if it.file == option.file]:
+        for key, value in flatten({given.key: given.value}, lists=True).items():
+            is_own = value not in (None, find(cfg.defaults, key), *meant)
+            if is_own and value == find(cfg, key) and _is_among(key, keys):
+                fault = f"{option.file} sets {key}, which its {switch} would override"
+                remedy = f"set that to false, or pass {switch}=true to keep only the pixel count"
+                raise ValueError(f"{fault}: {remedy}")
 
 
 # ------------------------------------------------------------------------------ paths and names
@@ -315,6 +353,7 @@ _RECIPE = ("loss", "optimizer", "lr_scheduler")
 _OLD_BASE = "base_until_0_10"  # in stored configs of 0.11 and later, for runs that began before
 _CONDITIONAL = (*INCLUDED, _OLD_BASE, "with_lora")
 _Typed = Sequence[tuple[str, Any]]
+_Aliases = dict[str, str | list | None]
 
 
 def parse(words: Sequence[str], doc: str, schema: Schema) -> Options:
@@ -332,6 +371,7 @@ def parse(words: Sequence[str], doc: str, schema: Schema) -> Options:
             path = _locate(text, schema)
             files.pop(path, None)  # a file that is named again wins again
             files[path] = config.read(path, partial(keep_as_written, option_of=option_of))
+            _follow_run(path, files[path])
         else:
             typed.append((key, _typed_value(key, text, defaults)))
     cfg = build(schema, files, typed)
@@ -370,14 +410,15 @@ def _print_help(words: Sequence[str], doc: str, schema: Schema) -> None:
     print(schema.defaults.read_text(encoding="utf-8"))
 
 
-def _aliases(schema: Schema) -> dict[str, str | None]:
+def _aliases(schema: Schema) -> _Aliases:
     path = schema.defaults.with_name("aliases.yaml")
     aliases = flatten(config.read(path)) if path.exists() else {}
     return aliases | {"config_path": "config"} | {key: key for key in schema.shorthands}
 
 
-def _key_of(name: str, aliases: dict[str, str | None]) -> str:
-    return (aliases.get(name) or name).removesuffix("?")
+def _key_of(name: str, aliases: _Aliases) -> str:
+    key = aliases.get(name)
+    return key.removesuffix("?") if isinstance(key, str) else name
 
 
 def _locate(text: str, schema: Schema) -> Path:
@@ -385,6 +426,19 @@ def _locate(text: str, schema: Schema) -> Path:
     path = Path(text).expanduser()
     in_project = schema.defaults.parents[2] / path
     return in_project if in_project.exists() and not path.exists() else path
+
+
+def _follow_run(file: Path, tree: Config) -> None:
+    """A run's config.yaml names the folder that it is in now, unless its `workspace` was edited."""
+    folder = file.with_name("checkpoint")
+    steps = checkpoint.steps_in(folder) if is_of_run(file) else []
+    if not steps or Path(str(tree.get("workspace"))).resolve() == file.parent.resolve():
+        return
+    with suppress(checkpoint.Damaged):
+        saved = checkpoint.read(checkpoint.files_of(folder, steps[-1])[2], verify=False)
+        if find(saved, "run.options.workspace") not in (MISSING, tree.get("workspace")):
+            return
+    tree.workspace = str(file.parent)
 
 
 # ------------------------------------------------------------------------------ merging
@@ -400,8 +454,7 @@ def _preset_of(cfg: Options) -> str:
     workspace = cfg.workspace or f"outputs/{cfg.get('name')}"
     forked = re.sub(r":\d+$", "", str(cfg.checkpoint))
     for path in (Path(workspace, "config.yaml"), Path(forked, "config.yaml")):
-        is_run = path.is_file() and path.with_name("checkpoint").is_dir()
-        stored = config.read(path) if is_run else {}
+        stored = config.read(path) if path.is_file() and is_of_run(path) else {}
         if stored.get("init_section", "auto") != "auto" and stored.get("init") == cfg.init:
             return stored["init_section"]  # the initial weights may be gone
     if cfg.init in INCLUDED:
@@ -480,12 +533,14 @@ def _replaces(cfg: Options, section: str, part: dict[str, Any]) -> bool:
     return True
 
 
-def _take(
-    cfg: Options, name: str, value: Any, file: Path | None, aliases: dict[str, str | None]
-) -> None:
+def _take(cfg: Options, name: str, value: Any, file: Path | None, aliases: _Aliases) -> None:
     """Sets an option of a file or of the command line, and records it in `cfg.given`."""
     listed = name if name in aliases else f"{name.partition('.')[0]}.*"
-    if aliases.get(listed, "") is None:
+    usual = aliases.get(listed, "")
+    if not isinstance(usual, str):
+        if usual and value is not None and value not in usual:
+            fault = f"only {name}={config.as_json(usual[0])} is implemented"
+            raise ValueError(f"{fault}, not {config.as_json(value)}: remove the option")
         cfg.ignored[name] = value
         return
     name, value = cfg.schema.convert(_key_of(name, aliases), value)
@@ -508,7 +563,7 @@ def _take(
     try:
         cfg.assign(key, value, file)
     except KeyError:
-        known = {other: _key_of(other, aliases) for other in aliases if aliases[other]}
+        known = {it: _key_of(it, aliases) for it in aliases if isinstance(aliases[it], str)}
         known |= _SHORT | {other: other for other in flatten(cfg.defaults)}
         hint = suggestion(key, known) or "this trainer has no such option."
         raise ValueError(f"unknown key '{key}': {hint} `--help all` lists every key") from None
@@ -531,6 +586,10 @@ def _check(cfg: Options) -> None:
         value: Any = find(cfg, key)
         if value is not MISSING and (value or 0) < 1:
             raise ValueError(f"{key} must be at least 1, not {value}")
+    for key, value in flatten(cfg).items():
+        is_fraction = _is_among(key, ("max_bad_fraction", "ema_decay", *schema.fractions))
+        if is_fraction and isinstance(value, int | float) and value > 1:
+            raise ValueError(f"{key} must be between 0 and 1, not {value}")
     if cfg.get("seed", 0) >= 2**64:
         raise ValueError(f"seed must be below 2**64, not {cfg.seed}")
 
@@ -539,7 +598,7 @@ def _check(cfg: Options) -> None:
 
 
 def _split(
-    words: Sequence[str], defaults: dict[str, Any], aliases: dict[str, str | None]
+    words: Sequence[str], defaults: dict[str, Any], aliases: _Aliases
 ) -> Iterator[tuple[str, str]]:
     """Yields (key, text) for the words of a command line."""
     rest = list(words)
@@ -563,7 +622,7 @@ def _split(
         yield key, text
 
 
-def _option_of(defaults: Config, aliases: dict[str, str | None], key: str) -> str:
+def _option_of(defaults: Config, aliases: _Aliases, key: str) -> str:
     """The option that a dotted key of a config file sets, if it may take a name."""
     section, _, rest = key.partition(".")
     option = _key_of(rest if section in _CONDITIONAL else key, aliases)

@@ -20,16 +20,17 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any
 
+import torch
 import yaml
 from torch import nn
 
 from . import hub
 from .config import read_yaml
-from .files.disk import decode_text, tell_once
+from .files.disk import decode_text, replacing, tell_once
 from .options import INCLUDED
 from .origins import COPY, NEW, WIDENED, origins_of
 from .pretrained import ENCODER
-from .tensors import load_torch, read_metadata
+from .tensors import load_torch, read_metadata, save_safetensors
 from .weights import find_weights
 
 # Describes ancestor weights. Keys: "name" (a description), "repo" (on Hugging Face), "remark", TEXT
@@ -261,6 +262,33 @@ def about_weights(
     optional = {"inference": inference, "provenance": provenance}
     optional["trained_whole"] = origins_of(model).trained_whole
     return {"config": arguments} | {key: value for key, value in optional.items() if value}
+
+
+def save_loaded(model: nn.Module, path: str | Path, locate: _Locate) -> None:
+    """Writes a model from `load_model` with its arguments, settings and licences. See `loaded`."""
+    model = loaded(model)
+    about = {"config": model.arguments, "inference": getattr(model, "inference_settings", {})}
+    about["provenance"] = {"origins": _trace(model.source, locate)}
+    weights = {
+        name: it.to("cpu", copy=True).contiguous() for name, it in model.state_dict().items()
+    }
+    if Path(path).suffix == ".safetensors":
+        save_safetensors(weights, path, {key: json.dumps(value) for key, value in about.items()})
+        return
+    with replacing(Path(path)) as new:
+        torch.save({"model": weights} | about, new)
+
+
+def loaded(model: Any) -> Any:
+    """The model inside DDP or torch.compile, to which `load_model` has given two attributes:
+    `arguments`, which build it, and `source`, the name of its weights.
+    """
+    while inner := model._modules.get("module") or model._modules.get("_orig_mod"):
+        model = inner
+    if not hasattr(model, "source"):
+        remedy = 'for another, use torch.save({"model": its state_dict, "config": its arguments})'
+        raise ValueError(f"save_model takes a model from load_model: {remedy}")
+    return model
 
 
 def of_weights(name: str | Path, locate: _Locate) -> Provenance:

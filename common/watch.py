@@ -28,6 +28,12 @@ def at(step: int, phase: str) -> None:
     mark.update(step=step, phase=phase, idle=0)
 
 
+def progress() -> None:
+    """Marks progress within the current work, if that has a time limit."""
+    if mark["idle"] is not None:
+        mark["idle"] = 0
+
+
 def note(phase: str) -> None:
     """Describes the current work, without starting a time limit."""
     mark.update(phase=phase)

@@ -14,7 +14,7 @@ from common.command_line import Idle, add_group, check_choice, check_loss_rows, 
 from common.command_line import follows_data, groups_naming, idle_encoder_rate, inherited, inside
 from common.command_line import is_overridden, number_of, only_entry, path_of, put, put_default
 from common.command_line import take_auto_switches
-from common.options import Given, Options, Schema, yield_to
+from common.options import Given, Options, Schema, refuse_adapted, yield_to
 from common.run_data import RunData
 from common.weights import NoRandomInit, ancestor_of
 
@@ -84,6 +84,7 @@ def _translate(cfg: Options) -> None:
         cfg.preserve = [cfg.preserve]
     sizes = "data.image_sizes", "data.aspect_ratio_range", "data.datasets.*.aspect_ratio_range"
     yield_to(cfg, "data.match_aspect", *sizes)
+    refuse_adapted(cfg, "data.match_aspect", sizes, meant=([[112, 84]], [[224, 168]]))
     yield_to(cfg, "data.whole_frame", "data.center_augmentation")
     official_configs.translate(cfg)
     schedule.check_schedule(cfg.lr_scheduler, len(cfg.optimizer.params), cfg.steps or 1)
@@ -192,7 +193,8 @@ def idle_options(cfg: Options, model: Any, sets: RunData) -> Iterator[Idle]:
         yield "data.area_range data.*aspect_ratio_range", "data.image_sizes is not null"
     fewest, most = model.num_tokens_range
     if fewest == most:
-        yield "low_resolution_training_steps", f"the model always uses {most} tokens"
+        reason = f"the model always uses {most} tokens"
+        yield "low_resolution_training_steps", reason, "model.num_tokens_range"
     used = {it.source.label_type for it in sets.trained}
     if cfg.data.replay and cfg.data.replay_from == "generated":
         used.add("synthetic")

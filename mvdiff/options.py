@@ -30,6 +30,7 @@ _NULLABLE = ("steps", "warmup_steps", "val.*objects", "val.first", "loss.snr_gam
 _NULLABLE += ("noise.offset", "noise.perturbation", "model.num_views")
 _IMAGE_SIZE = "train_dataset.img_wh"
 _CROSS_DOMAIN = "*joint*"  # the attention layers between the colour and normal domains
+_DROPPING = "noise.drop_conditions noise.drop_rate"
 
 
 def parse(words: list[str], doc: str | None = None) -> Options:
@@ -77,6 +78,8 @@ def _take_image_size(cfg: Options) -> None:
     """Sets `data.resolution` from the official Wonder3D option `img_wh`."""
     size = cfg.ignored.get(_IMAGE_SIZE)
     is_square = isinstance(size, list) and len(size) == 2 and size[0] == size[1]
+    if size and not is_square:
+        raise ValueError(f"only square images are implemented, but {_IMAGE_SIZE} is {size}")
     if is_square and not cfg.last_given("data.resolution"):
         cfg.data.resolution = config.fit(size[0], cfg.defaults.data.resolution, _IMAGE_SIZE)
         del cfg.ignored[_IMAGE_SIZE]
@@ -131,9 +134,9 @@ def idle_options(cfg: Options, model: UNet) -> Iterator[Idle]:
     if cfg.val.root and not cfg.val.objects:
         yield "val.root", "val.objects is 0"
     if not any(weight.requires_grad for weight in model.class_embedding.parameters()):
-        yield "camera_lr", "the camera embedding is frozen"
+        yield "camera_lr", "the camera embedding is frozen", "trainable_modules lora"
     if not (cfg.noise.drop_conditions and cfg.noise.drop_rate):
-        yield "noise.drop_rule noise.drop_type", "no condition is dropped"
+        yield "noise.drop_rule noise.drop_type", "no condition is dropped", _DROPPING
     if cfg.noise.drop_rate and not cfg.noise.drop_conditions:
         yield "noise.drop_rate", "noise.drop_conditions is off"
     if cfg.noise.one_step:
@@ -159,6 +162,7 @@ SCHEMA = Schema(
     _translate,
     nullable=(*NULLABLE, *_NULLABLE),
     counts=("val.batch_size",),
+    fractions=("noise.drop_rate",),
     required=lambda cfg: ["betas", "val.guidance"],
     ancestor_of=_ancestor,
 )

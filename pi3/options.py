@@ -11,7 +11,7 @@ from common.command_line import SWITCH, Idle, check_choice, check_numbers, check
 from common.command_line import idle_encoder_rate, is_overridden, path_of, put, put_default
 from common.command_line import refuse_mixture, take_auto_switches
 from common.config import Config
-from common.options import NULLABLE, Given, Options, Schema, yield_to
+from common.options import NULLABLE, Given, Options, Schema, refuse_adapted, yield_to
 from common.weights import ancestor_of
 
 from .model import Pi3
@@ -61,7 +61,9 @@ def _translate(cfg: Options) -> None:
     cfg.workspace = cfg.workspace or f"outputs/{cfg.name}"
     if not cfg.checkpoint or (cfg.checkpoint == "latest" and not cfg.auto_resume):
         cfg.checkpoint = "none"
-    yield_to(cfg, "data.match_aspect", "data.resolution", "data.aspect_ratio_range")
+    sizes = "data.resolution", "data.aspect_ratio_range"
+    yield_to(cfg, "data.match_aspect", *sizes)
+    refuse_adapted(cfg, "data.match_aspect", sizes, meant=([112, 84], [224, 168]))
     if switch := cfg.last_given(_RANDOM):
         _set_random_resolution(cfg, switch)
     data = cfg.last_given("data.root")
@@ -161,11 +163,11 @@ def idle_options(cfg: Options, model: Pi3) -> Iterator[Idle]:
     if not cfg.data.augment:
         yield "data.aug_*", "data.augment is off"
     if cfg.model.network == "pi3x":
-        yield "loss.points conf_target", "the network is Pi3X"
+        yield "loss.points conf_target", "model.network is Pi3X"
         yield "model.use_global_points loss.global_points", "Pi3X has no loss for global points"
     else:
-        yield "conditions loss.rays loss.depth loss.given_* loss.metric", "the network is not Pi3X"
-        yield "model.metric_* model.conv_widths", "the network is not Pi3X"
+        keys = "conditions loss.rays loss.depth loss.given_* loss.metric"
+        yield f"{keys} model.metric_* model.conv_widths", "model.network is not Pi3X"
     if not cfg.model.use_global_points:
         yield "loss.global_points", "model.use_global_points is off"
     if not cfg.model.train_conf:
@@ -175,7 +177,8 @@ def idle_options(cfg: Options, model: Pi3) -> Iterator[Idle]:
         yield "loss.confidence conf_target", "the confidence head is frozen: see `preserve`"
     if cfg.model.train_conf and cfg.conf_freeze:
         others = " ".join(f"loss.{name}" for name in cfg.defaults.loss if name != "confidence")
-        yield f"{others} freeze_encoder", "only the confidence head trains: set conf_freeze=false"
+        reason = "only the confidence head trains: set conf_freeze=false"
+        yield f"{others} freeze_encoder", reason, "conf_freeze model.train_conf"
     if not cfg.checkpointing:
         yield "*num_dec_blk_*", "checkpointing is off"
     if not cfg.model.enc_registers:
@@ -207,6 +210,7 @@ SCHEMA = Schema(
     shorthands=("data.root", "val.root", _RANDOM),
     nullable=(*NULLABLE, "clip_loss", "ckpt_interval", "val.samples.*", "*not_to_checkpoint"),
     counts=("iters_per_epoch",),
+    fractions=("conditions.*", "data.aug_focal"),
     required=_required,
     ancestor_of=partial(ancestor_of, folder=Path(__file__).parent),
     convert=_convert,

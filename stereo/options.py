@@ -189,11 +189,11 @@ def idle_options(
         for name, term in row.items():
             if term["function"] == "foundation_stereo_loss" and cfg.train_iters == 1:
                 reason = "it weights the iterations, and train_iters is 1"
-                yield f"loss.{label}.{name}.params.gamma*", reason
+                yield f"loss.{label}.{name}.params.gamma*", reason, "train_iters"
     if cfg.amp != cfg.amp_dtype:
         yield "amp_dtype", f"amp is {cfg.amp}"
     if all(group.get("weight_decay") == 0 for group in cfg.optimizer.params):
-        yield "optimizer.no_decay_1d", "weight_decay is 0"
+        yield "optimizer.no_decay_1d", "weight_decay is 0", "optimizer.params"
 
 
 def _idle_in_data(cfg: Options, sources: Sequence[StereoSet]) -> Iterator[Idle]:
@@ -211,7 +211,7 @@ def _idle_in_data(cfg: Options, sources: Sequence[StereoSet]) -> Iterator[Idle]:
     is_ever_on = any(it.value for it in cfg.given if it.key == "data.stereo_augmentation")
     if used & set(STEREO_AUGMENTATIONS) and not is_ever_on:
         reason = "it only adds to data.image_augmentation: remove augmentations there"
-        yield "data.stereo_augmentation", reason
+        yield "data.stereo_augmentation", reason, "data.image_augmentation"
     if cfg.data.image_sizes:
         yield "data*.aspect_ratio_range", "data.image_sizes is not null"
 
@@ -227,6 +227,7 @@ SCHEMA = Schema(
     shorthands=("data.root", "val.root", "encoder_lr"),
     free=("data.datasets", "val.datasets", "loss", "optimizer", "lr_scheduler"),
     counts=("train_iters", "val.iters"),
+    fractions=("data.*_probability", "data.min_valid"),
     required=_required,
     ancestor_of=partial(ancestor_of, folder=Path(__file__).parent),
 )

@@ -299,3 +299,15 @@ def test_a_workspace_that_cannot_be_appended_to_is_named_once(train, monkeypatch
     monkeypatch.setattr(log, "open", without_append, raising=False)
     output = train().output + capsys.readouterr().err
     assert output.count("ERROR: cannot log in run") == 1 and steps_in("run")[-1] == 8
+
+
+def test_plain_numbers_and_the_rate_that_was_used_are_logged(tmp_path):
+    used = optimizers()
+    with started(tmp_path) as logger:
+        for value in (0.1, 2, np.float32(4), torch.tensor(1.9, dtype=torch.float64)):
+            logger.add({"mine": value})
+        logger.note_rates(used)
+        used[0].param_groups[1]["lr"] = 1.0  # as by a scheduler, for the next step
+        logger.write(1, used, 0)
+    (row,) = lines(tmp_path)
+    assert (row["mine"], row["train/lr_head"]) == (pytest.approx(2.0, rel=1e-12), 2.0)

@@ -120,3 +120,20 @@ def test_kernels_that_train_py_cannot_step_are_refused(options, group):
     section = {"type": "AdamW", "params": [{"lr": 0.1, **group}], **options}
     with pytest.raises(ValueError, match=r"optimizer\.f"):
         optim.build_optimizer(torch.nn.Linear(1, 1), section)
+
+
+SCHEDULERS = torch.optim.lr_scheduler
+
+
+@pytest.mark.parametrize(
+    "make", [lambda it: SCHEDULERS.CosineAnnealingLR(it, 9), SCHEDULERS.ReduceLROnPlateau]
+)
+def test_an_optimizer_with_a_scheduler_keeps_its_rate_also_in_a_resume(make):
+    model = nn.Linear(2, 2)
+    old = stepped(model, model.parameters(), lr=0.03)
+    plain, scheduled = (torch.optim.AdamW(model.parameters(), 0.5) for _ in range(2))
+    scheduler = make(scheduled)
+    load_state_dicts(model, [plain, scheduled], optim.state_dicts(model, [old, old]))
+    assert [it.param_groups[0]["lr"] for it in (plain, scheduler.optimizer)] == [0.5, 0.03]
+    (group,) = optim.scheduled_groups([plain, scheduled])
+    assert group is plain.param_groups[0]

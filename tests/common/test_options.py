@@ -389,12 +389,72 @@ def test_a_value_of_the_user_holds_even_if_it_is_the_default(in_file, parse, fil
 @pytest.mark.parametrize(
     "words", ["lora_layers=[a]", "data.replay_from=old", "steps=5 epochs=3", "data.aug_scale=2"]
 )
-def test_a_typed_option_without_effect_is_refused_but_none_of_a_file(words, file):
+def test_a_typed_option_without_effect_is_refused(words):
     idle = [("data.aug_*", "augmentation is off")]
     pairs = [word.split("=") for word in words.split()]
     with pytest.raises(ValueError, match=f"--{pairs[-1][0]} "):
         refuse_idle(parse_for("lbm", *words.split()), idle)
-    refuse_idle(parse_for("lbm", file("\n".join(map(": ".join, pairs)))), idle)
+
+
+IDLE = [("loss.global_points", "model.use_global_points is off")]
+
+
+@pytest.mark.parametrize("start", ["", "own.yaml", "default.yaml"])
+def test_a_value_of_a_file_without_effect_is_refused(start, file):
+    text = (ROOT / "pi3/configs" / start).read_text() if start else ""
+    refuse_idle(parse_for("pi3", file(f"{text}\nloss.points: 5")), IDLE)
+    with pytest.raises(ValueError, match=r"loss.global_points in .*yaml has no effect"):
+        refuse_idle(parse_for("pi3", file(f"{text}\nloss.global_points: 5.5")), IDLE)
+
+
+@pytest.mark.parametrize(
+    "text, typed",
+    [
+        ("epochs: 77", ["steps=5"]),
+        ("{epochs: 77, steps: 5}", []),
+        ("{ema: false, ema_decay: 0.9713}", []),  # also if that is the default
+        ("loss.global_points: 5.5", ["model.use_global_points=false"]),
+        ("data.replay_from: some/path", []),
+    ],
+)
+def test_a_file_may_keep_what_the_user_has_turned_off(text, typed, file):
+    cfg = parse_for("mvdiff" if "ema" in text else "pi3", file(text), *typed)
+    assert refuse_idle(cfg, IDLE) is None
+
+
+@pytest.mark.parametrize(
+    "name, key, size", [("moge", "image_sizes", [[140, 140]]), ("pi3", "resolution", [140, 140])]
+)
+def test_a_size_beside_match_aspect_is_refused_in_a_new_run(name, key, size, file, tmp_path):
+    own = (ROOT / name / "configs/own.yaml").read_text()
+    for init in ("small", "base"):
+        assert parse_for(name, file(own), f"init={init}").data.match_aspect
+    words = file(f"{own}\ndata.{key}: {size}"), f"workspace={tmp_path}/run"
+    with pytest.raises(ValueError, match=f"data.{key}, which its data.match_aspect"):
+        parse_for(name, *words)
+    assert parse_for(name, *words, "data.match_aspect=true").data[key] == size
+    (tmp_path / "run/checkpoint").mkdir(parents=True)
+    assert parse_for(name, *words).data.match_aspect
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_an_official_key_passes_only_with_the_value_that_is_implemented(name, file):
+    aliases = config.flatten(config.read(ROOT / name / "configs" / "aliases.yaml"))
+    fixed = {alias: it[0] for alias, it in aliases.items() if isinstance(it, list)}
+    assert parse_for(name, file(config.as_json(fixed))) == parse_for(name)
+    for alias in fixed:
+        with pytest.raises(ValueError, match=f"only {alias}=.* is implemented"):
+            parse_for(name, file(f"{alias}: other"))
+
+
+@pytest.mark.parametrize(
+    "name, key",
+    [("lbm", "max_bad_fraction"), ("moge", "ema_decay"), ("stereo", "data.flip_probability")],
+)
+def test_a_fraction_lies_between_0_and_1(name, key):
+    assert [config.find(parse_for(name, f"{key}={it}"), key) for it in (0, 1)] == [0, 1]
+    with pytest.raises(ValueError, match="between 0 and 1"):
+        parse_for(name, f"{key}=1.5")
 
 
 def test_the_same_options_are_accepted_where_they_act():
@@ -413,11 +473,12 @@ def test_an_alias_sets_the_option_that_it_names(name):
     defaults = parse_for(name)
     checked = 0
     for alias, key in aliases.items():
-        key = (key or "").removesuffix("?")
+        key = key.removesuffix("?") if isinstance(key, str) else ""
         default = config.find(defaults, key)
         if type(default) in (int, float) and default > 0:
-            by_alias = parse_for(name, f"{alias}={2 * default}")
-            assert by_alias == parse_for(name, f"{key}={2 * default}") != defaults, alias
+            other = 2 * default if default >= 1 else default / 2
+            by_alias = parse_for(name, f"{alias}={other}")
+            assert by_alias == parse_for(name, f"{key}={other}") != defaults, alias
             checked += 1
     assert checked
 
