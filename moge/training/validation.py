@@ -303,8 +303,8 @@ def _scores_of(pred: dict[str, Tensor], gt: dict) -> dict:
     values = [pred[key][gt["depth_mask"]] for key in (*maps, "normal") if key in pred]
     values += [pred["intrinsics"]] if "intrinsics" in pred else []
     has_failed = not all(value.isfinite().all() for value in values)
-    if has_failed:  # any finite values show which scores the ground truth allows
-        pred = {key: value.nan_to_num(1.0, 1.0, 1.0) for key, value in pred.items()}
+    if has_failed:  # ones show which scores the ground truth allows; huge values are slow to align
+        pred = {key: torch.ones_like(value) for key, value in pred.items()}
     scores, undefined = {}, []
     for metric, kinds in compute_metrics(pred, gt).items():
         for kind, value in kinds.items():

@@ -1,10 +1,15 @@
 """metrics.py: known and absurd predictions."""
 
+import math
+from unittest import mock
+
 import pytest
 import torch
 
 from moge.metrics import boundary_f1, compute_metrics, errors, normal_errors
+from moge.nets import alignment
 from moge.nets.geometry import depth_to_points
+from moge.training.validation import _scores_of
 
 
 def test_metrics_of_absurd_predictions():
@@ -34,3 +39,17 @@ def test_the_error_of_normals_is_their_angle():
     wall = {"points": depth_to_points(torch.where(mask, 2.0, 9.0), K), "depth_mask": mask}
     tilted = torch.tensor([0.5, 0, -(0.75**0.5)]).expand(32, 32, 3)
     assert normal_errors(tilted, wall)["mae"] == pytest.approx(30, abs=0.01)
+
+
+def test_a_failed_prediction_is_a_miss_without_a_search_of_all_anchors():
+    """Beside its infinities, a diverged network has numbers that overflow the search's bounds."""
+    random = torch.rand(2, 16, 16, generator=torch.Generator().manual_seed(0))
+    K = torch.tensor([[1.0, 0, 0.5], [0, 1, 0.5], [0, 0, 1]])
+    depth = 1 + random[0]
+    truth = {"depth": depth, "points": depth_to_points(depth, K), "depth_mask": depth > 0}
+    truth |= {"is_metric": False, "has_sharp_boundary": False}
+    diverged = (-20 + 110 * random[1]).exp()
+    with mock.patch.object(alignment, "solve_scale", wraps=alignment.solve_scale) as solve:
+        scores = _scores_of({"points_affine_invariant": depth_to_points(diverged, K)}, truth)
+    assert scores["failed"] and math.isnan(scores["points_affine_invariant.rel"])
+    assert sum(len(call.args[0]) for call in solve.call_args_list) < 10
