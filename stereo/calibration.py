@@ -195,7 +195,9 @@ def _baseline_of(
         metres = (_shift_of(left) * bool(right) - _shift_of(right or left)) / K[0, 0]
         if metres < 0:
             rule = "for the right camera it must be -fx * baseline"
-            remedy = f"check that left and right are not swapped, and pass --baseline {-metres:g}"
+            remedy = (
+                f"check that left and right are not swapped, and pass {_baseline_options(-metres)}"
+            )
             raise ValueError(f"the sign of P[0, 3] is positive, but {rule}: {remedy}")
         return metres
     if len(rest) == 1:
@@ -251,15 +253,25 @@ def check_baseline(path: Path, baseline: float) -> str:
 
     Raises ValueError if the baseline is too small or too large to be in metres.
     """
+    remedy = f"pass {_baseline_options(baseline)}"
     if not 0.001 <= baseline <= 10:
-        meant = baseline / 1000 if baseline > 10 else baseline * 1000
-        remedy = f"pass it in metres: --baseline {meant:g}"
-        remedy += f"; if it is in metres already, confirm it with --baseline {baseline:g}"
         fault = f"the baseline would be {baseline:g} m, so it is probably in another unit"
         raise ValueError(f"{path}: {fault}: {remedy}")
     if baseline < 2:
         return ""
-    return f"a baseline of {baseline:g} m is unusual: confirm it with --baseline {baseline:g}"
+    return f"a baseline of {baseline:g} m is unusual: {remedy}"
+
+
+def _baseline_options(baseline: float) -> str:
+    """The --baseline for each unit that a file's baseline may have."""
+    options = []
+    if baseline < 0.001:
+        options.append(f"--baseline {baseline * 1000:g} if it is 1000 times too small")
+    if baseline > 10:
+        options.append(f"--baseline {baseline / 1000:g} if it is in millimetres")
+    if baseline >= 2:
+        options.append(f"--baseline {baseline / 100:g} if it is in centimetres")
+    return ", or else ".join([*options, f"--baseline {baseline:g}"])
 
 
 def check_aspect(path: Path, calibrated: tuple[int, int], size: tuple[int, int]) -> None:

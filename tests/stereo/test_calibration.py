@@ -187,6 +187,18 @@ def test_an_unusual_baseline_or_size_needs_its_option(tmp_path):
     assert camera["fx"] == 571 and camera["cx"] == 319.5 and len(told) == 1
 
 
+def test_a_baseline_in_centimetres_is_offered_as_such(tmp_path):
+    path = tmp_path / "K.txt"
+    told = []
+    path.write_text(f"{K} 7.5")
+    read_camera(path, say=told.append)
+    assert "--baseline 0.075 " in told[0]
+    for text in (f"{K} 12", "P: [100, 0, 160, 1200, 0, 100, 120, 0, 0, 0, 1, 0]"):
+        path.write_text(text)
+        with pytest.raises(ValueError, match=r"--baseline 0\.012 .*--baseline 0\.12 "):
+            read_camera(path)
+
+
 def test_a_calibration_of_another_shape_needs_a_typed_size(tmp_path):
     path = tmp_path / "calib.txt"
     path.write_text(CALIBRATIONS["middlebury"])
