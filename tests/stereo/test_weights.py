@@ -300,3 +300,10 @@ def test_init_refuses_an_unknown_range(openstereo):
     cfg = parse([f"init={openstereo}", "model.max_disp=96"])
     complete(cfg)
     assert cfg.model.max_disp == 96
+
+
+def test_load_model_names_a_range_beyond_that_of_the_training(capsys):
+    load_model("small", max_disp=64)
+    assert not capsys.readouterr().out
+    load_model("small", max_disp=224)
+    assert capsys.readouterr().out.count("max_disp 224 exceeds the 64 px") == 1
