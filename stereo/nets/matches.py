@@ -10,6 +10,7 @@ from scipy.optimize import least_squares
 
 WIDTH = 800  # pixels, at which points are found
 FEWEST = 25  # matching points that tell anything
+SWAPPED = "feature matches have negative disparities: left and right are swapped"
 _DISTINCT = 200  # SIFT descriptors that are closer together belong to a repeating pattern
 _ROWS = 1.2  # by which a rectified pair may be off its rows
 

@@ -188,6 +188,14 @@ def test_model_infer_scales_each_pair_into_the_range():
         model.infer(*far, scale=0)
 
 
+def test_model_infer_refuses_swapped_views_but_not_converging_cameras():
+    model = load_model("small")
+    with pytest.raises(ValueError, match="swapped"):
+        model.infer(*wall(-20))
+    converging = np.concatenate([wall(-10), wall(10)], axis=1)  # the far half matches to the right
+    assert np.median(model.infer(*converging)[96:]) == pytest.approx(10, abs=1)
+
+
 def test_a_wide_range_and_a_strip_need_no_features(monkeypatch: pytest.MonkeyPatch):
     model = load_model("small")
     assert scale_of(model, torch.zeros(2, 3, 2, 6000)) == 1
