@@ -1,6 +1,6 @@
 """The files that infer.py writes for a pair, and the pseudo-labels of its --labels.
 
-A later call adds to the labels' folder, but refuses a different input with an existing name.
+A later call adds to both folders, but refuses a different input with an existing name.
 """
 
 from argparse import Namespace
@@ -142,7 +142,7 @@ def _item(args: Namespace, pair: Pair, weights: str | Path) -> Item:
     if args.intrinsics:
         files += [f"{name}_depth.npy"] + [f"{name}.ply"] * bool(args.get_pc)
     job = digest_of(args, [weights, pair.left, pair.right, args.intrinsics], _FILES)
-    return Item(name, files, job=job)
+    return Item(name, files, job=job, source=pair.left, content=content_of(pair.left))
 
 
 def _labels_item(pair: Pair, job: str) -> Item:

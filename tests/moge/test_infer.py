@@ -360,3 +360,26 @@ def test_both_halves_of_a_live_photo_stay(clip, tmp_path, first):
     for _ in range(2):
         call(infer.main, halves[1], *SMALL, "--fov_x", 70, "--out", tmp_path / "out")
     assert files_in(tmp_path / "out/a").items() > earlier.items()
+    assert call(infer.main, halves[0], *SMALL, "--out", tmp_path / "out") == 0
+    write_image(tmp_path / "day2/a.jpg", read_image(ROOT / "demo/cup.jpg"))
+    with pytest.raises(ValueError, match="was made from"):
+        call(infer.main, tmp_path / "day2/a.jpg", *SMALL, "--out", tmp_path / "out")
+
+
+@pytest.mark.parametrize("names", ["a.jpg day2/a.jpg", "a.jpg a.png", "a.mp4 day2/a.mp4"])
+def test_another_input_of_the_same_name_replaces_no_result(names, tmp_path):
+    first, second = (tmp_path / name for name in names.split())
+    second.parent.mkdir(exist_ok=True)
+    for path, photo in ((first, "room"), (second, "cup")):
+        image = cv2.resize(read_image(ROOT / f"demo/{photo}.jpg"), (64, 48))
+        make_video(path, [image]) if path.suffix == ".mp4" else write_image(path, image)
+    words = *SMALL, "--num_tokens", 48, "--out", tmp_path / "out"
+    call(infer.main, first, *words)
+    earlier = files_in(tmp_path / "out/a")
+    with pytest.raises(ValueError, match=r"was made from.*--overwrite"):
+        call(infer.main, second, *words)
+    assert files_in(tmp_path / "out/a") == earlier
+    (tmp_path / "moved").mkdir()
+    assert call(infer.main, shutil.move(first, tmp_path / "moved"), *words) == 0
+    assert call(infer.main, second, *words, "--overwrite") == 0
+    assert files_in(tmp_path / "out/a") != earlier

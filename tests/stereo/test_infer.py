@@ -303,4 +303,16 @@ def test_a_range_beyond_that_of_the_training_is_named(max_disp, is_told, tmp_pat
     """It makes the disparities of `small` four times as wrong, also those below 64 px."""
     words = "demo/left.jpg demo/right.jpg --checkpoint small --scale 0.25 --iters 1".split()
     output = script("stereo/infer.py", *words, "--max_disp", max_disp, "--out", tmp_path)
-    assert (f"--max_disp {max_disp}" in output) == is_told
+    assert output.count(f"--max_disp {max_disp}") == is_told
+
+
+def test_another_pair_of_the_same_name_replaces_no_result(tmp_path):
+    first, second = (put_middlebury(tmp_path / str(d), *wall(d), np.ones((1, 1))) for d in (8, -2))
+    words = "--checkpoint", "small", "--iters", 1, "--scale", 0.4, "--out", tmp_path / "out"
+    for _ in range(2):
+        assert call(infer.main, *first, *words) == 0
+    earlier = (tmp_path / "out/im0.pfm").read_bytes()
+    with pytest.raises(ValueError, match=r"was made from.*--overwrite"):
+        call(infer.main, *second, *words)
+    assert (tmp_path / "out/im0.pfm").read_bytes() == earlier
+    assert call(infer.main, *second, *words, "--overwrite") == 0
