@@ -12,7 +12,7 @@ from common.files import storage
 from common.files.outputs import InTheWay, Outputs
 from common.tools.convert import TRAIN, VAL, Source, Sources, first_held_out, read_entries
 
-from ..layouts import Pair
+from ..layouts import MAPS, Pair
 from ..readers import codec_of, original_names
 
 _SIDES = (TRAIN, VAL)
@@ -62,7 +62,7 @@ def place_of(source: Source, val: int) -> tuple[str, str]:
 
 
 def _source_of(pair: Pair) -> Source:
-    paths = {role: getattr(pair, role) for role in ("disparity", "right_disparity", "shown")}
+    paths = {role: getattr(pair, role) for role in MAPS}
     paths |= {f"hidden {number}": path for number, path in enumerate(pair.hidden)}
     others = {role: path for role, path in paths.items() if path}
     scene = os.path.dirname(pair.disparity)  # a pair's name may be that of a folder or of a file

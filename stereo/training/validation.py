@@ -41,14 +41,14 @@ def with_further(run: Callable[..., np.ndarray], further: dict) -> Method:
 def read_scored(pair: Pair, mask: str, max_disparity: float) -> Scored:
     """Both images, the true disparities, and (H, W) bool, the pixels that are scored.
 
-    mask: all, or noc: only what both cameras see, where a set has such a mask.
+    mask: all, or noc: only what both cameras see, of pairs that have passed `check_masks`.
     """
     left, right = read_views(pair)
     truth = read_truth(pair)
     check_size(pair, truth, left)
     counts = (truth > 0) & (truth < max_disparity)
     note_left_out(f"{max_disparity:g} px or more (--max_disparity)", truth > 0, counts)
-    if mask == "noc" and pair.mask:
+    if mask == "noc":
         seen = read_seen(pair)
         note_left_out("occluded (include them with --mask all)", counts, seen)
         counts &= seen

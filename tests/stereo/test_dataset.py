@@ -13,7 +13,7 @@ from stereo_trees import put
 
 from common import config, data
 from stereo import augment
-from stereo.dataset import AUGMENTATIONS, open_sets
+from stereo.dataset import AUGMENTATIONS, open_held_out, open_sets
 from stereo.eval import score
 from stereo.readers import list_pairs, read_truth, read_views
 from stereo.tools import data as tools
@@ -210,3 +210,14 @@ def test_wrong_sizes_labels_and_probabilities_are_named(three):
         dataset_of(open_set(three, label_type="depth"))
     with pytest.raises(ValueError, match="flip_probability"):
         dataset_of(open_set(three), flip_probability=50)
+
+
+def test_validation_with_noc_needs_every_mask(tmp_path):
+    for name in "ab":
+        put_form(tmp_path / name, "middlebury")
+    cfg = config.read(ROOT / "stereo/configs/default.yaml")
+    cfg.val.datasets = [{"path": str(tmp_path), "mask": "noc"}]
+    assert len(open_held_out(cfg)[0].pairs) == 2
+    (tmp_path / "b/scene/mask0nocc.png").unlink()
+    with pytest.raises(ValueError, match=r"1 of 2 pairs.*mask: all"):
+        open_held_out(cfg)

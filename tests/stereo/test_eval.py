@@ -24,11 +24,10 @@ from stereo_pairs import pairs as pairs
 from stereo_pairs import three as three
 from stereo_trees import put
 
-from common.files.images import write_image
 from stereo import eval, infer
 from stereo.codec import encode_pfm
 from stereo.inference import network
-from stereo.readers import list_pairs, read_truth, read_views
+from stereo.readers import read_views
 from stereo.training import validation
 from stereo.weights import load_model
 
@@ -65,17 +64,6 @@ def test_evaluation_goes_on_without_a_bad_pair(pairs, tmp_path, capsys):
     assert matched["per_image"]["epe"] < constant["per_image"]["epe"]
     for wrong in ("--max_disparity 0", "--limit 0", "--iters 0", "--scale 0"):
         assert call(eval.main, "--data", tmp_path / "set", *wrong.split()) == 2
-
-
-@pytest.mark.expensive
-def test_middlebury_names_its_score_and_the_pairs_without_a_mask(pairs, tmp_path, capsys):
-    for number, pair in enumerate(list_pairs(pairs / "val")):
-        put_middlebury(tmp_path / str(number), *read_views(pair), 3 * read_truth(pair))
-    write_image(tmp_path / "0" / "mask0nocc.png", np.full((96, 128), 255, np.uint8))
-    words = ("--checkpoint", "small", "--data", tmp_path, "--dataset", "middlebury", "--iters", 1)
-    assert call(eval.main, *words, "--no_check") == 0  # the truth was made three times as large
-    output = capsys.readouterr().out
-    assert "report bp2" in output and "1 pair without" in output
 
 
 @pytest.mark.expensive
@@ -264,11 +252,30 @@ def test_middlebury_with_all_pairs_other_sizes_or_no_masks(tmp_path, run_benchma
     assert "--max_disp 416" in warning  # the protocol's range exceeds that of `small`
     write_middlebury(tmp_path / "trainingH/mine", 11)
     (tmp_path / "trainingH/mine/mask0nocc.png").unlink()
-    _, screen = run_benchmark(eval, "middlebury", tmp_path / "trainingH")
-    assert "16 pairs" in screen and "15 of 16 masks" in screen
+    with pytest.raises(ValueError, match=r"mine.*1 of 16 pairs"):
+        run_benchmark(eval, "middlebury", tmp_path / "trainingH")
     write_middlebury(tmp_path / "trainingQ/s0", 11)
     with pytest.raises(ValueError, match=r"middlebury.* trainingQ and trainingF"):
         run_benchmark(eval, "middlebury", tmp_path / "trainingQ")
+
+
+def test_noc_needs_every_mask(tmp_path, run_eval):
+    def scored(*words: object) -> tuple[str, int]:
+        content, _ = run_eval(eval, tmp_path / "set", "--no_check", "--iters", 1, *words)
+        return content["options"]["mask"], content["small"]["pixels"]
+
+    for name in "ab":
+        write_middlebury(tmp_path / "set" / name, 11)
+    assert scored("--dataset", "middlebury") == ("noc", 2 * 10 * 24)
+    (tmp_path / "set/b/mask0nocc.png").unlink()
+    for words in (("--mask", "noc"), ("--dataset", "middlebury")):
+        with pytest.raises(ValueError, match=r"b/im0\.png.*1 of 2 pairs.*--mask all"):
+            scored(*words)
+    assert scored() == ("all", 2 * 10 * 32)
+    (tmp_path / "set/a/mask0nocc.png").unlink()  # as in Middlebury's older sets
+    assert scored("--dataset", "middlebury") == ("all", 2 * 10 * 32)
+    with pytest.raises(ValueError, match="2 of 2 pairs"):
+        scored("--dataset", "middlebury", "--mask", "noc")
 
 
 def test_eval_says_that_it_shrinks_and_refines(tmp_path, monkeypatch, capsys):

@@ -219,5 +219,5 @@ def test_convert_keeps_that_kittis_labels_are_sparse(tmp_path):
         (tmp_path / "in/training" / name).mkdir(parents=True)
         cv2.imwrite(str(tmp_path / "in/training" / name / "000000_10.png"), pixels)
     write_pair(tmp_path / "in/dense", left.image[::-1], right.image[::-1], 256 * disparity[::-1])
-    assert "masks are not converted" in convert(tmp_path)
+    convert(tmp_path)
     assert [pair.sparse for pair in list_pairs(tmp_path / "out")] == [False, True]

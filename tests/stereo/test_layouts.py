@@ -79,14 +79,40 @@ def test_every_form_is_found_and_read(form, packed, tmp_path, monkeypatch):
     if source in WITH_RIGHT_TRUTH:
         assert np.abs(read_truth(pair, "right") - of_right_view(d)).max() <= step
 
-    exact = score(lambda left, right, truth: truth, [pair], "noc")
-    shifted = score(lambda left, right, truth: truth + 1.5, [pair], "noc")
+    mask = "noc" if pair.mask else "all"
+    exact = score(lambda left, right, truth: truth, [pair], mask)
+    shifted = score(lambda left, right, truth: truth + 1.5, [pair], mask)
     assert exact["pixels"] == ((d > 12) if pair.mask else (d > 0)).sum()
     assert exact["per_image"]["epe"] == 0 and shifted["per_pixel"]["epe"] == pytest.approx(1.5)
     assert shifted["per_image"]["bp1"] == 100 and shifted["per_image"]["bp2"] == 0
     sample = dataset_of(open_set(root, image_augmentation=AUGMENTATIONS)).read(0)
     assert sample["disparity_mask"].any()
     assert pair.sparse == (form.split()[0] in ("kitti", "drivingstereo", "argoverse"))
+
+
+@pytest.mark.parametrize("form", sorted(WITH_MASK))
+def test_convert_keeps_the_occlusion_masks(form, tmp_path):
+    put_form(tmp_path / "in", form)
+    tools.convert(list_pairs(tmp_path / "in"), tmp_path / "once")
+    tools.convert(list_pairs(tmp_path / "once"), tmp_path / "twice")
+    assert call(tools.main, "pack", tmp_path / "twice", tmp_path / "packed") == 0
+    (pair,) = list_pairs(tmp_path / "packed")
+    assert pair.mask and np.array_equal(read_seen(pair), random_pair(0)[2] > 12)
+
+
+def test_a_repeated_convert_follows_the_masks(tmp_path):
+    put_form(tmp_path / "in", "middlebury")
+    mask = tmp_path / "in/scene/mask0nocc.png"
+
+    def converted():
+        call(tools.main, "convert", tmp_path / "in", tmp_path / "out")
+        return list_pairs(tmp_path / "out")[0]
+
+    assert not read_seen(converted()).all()
+    put(mask, np.full(random_pair(0)[2].shape, 255, np.uint8))
+    assert read_seen(converted()).all()
+    mask.unlink()
+    assert not converted().mask
 
 
 def names_of(pairs) -> list[str]:
