@@ -39,17 +39,17 @@ def check_outputs(
     inputs = [*(file for pair in pairs for file in (pair.left, pair.right)), args.intrinsics]
     results = Outputs(args.out, "stereo/infer.py", inputs, args.overwrite)
     items = [_item(args, pair, weights) for pair in pairs]
+    written = {pair: [(results, item)] for pair, item in zip(pairs, items, strict=True)}
+    if args.labels:
+        labels = Outputs(args.labels, "stereo/infer.py", inputs, args.overwrite, "--labels")
+        labelled = [_labels_item(pair, it.job) for pair, it in zip(pairs, items, strict=True)]
+        labels.check(labelled)
+        for pair, item in zip(pairs, labelled, strict=True):
+            written[pair].insert(0, (labels, item))
     results.check(items)
     least = 4 * (args.format == "pfm") + 4 * bool(args.intrinsics)  # bytes per pixel
     remedy = f"use --get_pc 0 or --format {'npz' if args.x_offset else 'png'}"
     results.check_space(items, least * pixels, remedy)
-    written = {pair: [(results, item)] for pair, item in zip(pairs, items, strict=True)}
-    if args.labels:
-        labels = Outputs(args.labels, "stereo/infer.py", inputs, args.overwrite, "--labels")
-        items = [_labels_item(pair, it.job) for pair, it in zip(pairs, items, strict=True)]
-        labels.check(items)
-        for pair, item in zip(pairs, items, strict=True):
-            written[pair].insert(0, (labels, item))
     return written
 
 
