@@ -1,6 +1,6 @@
 """The files that infer.py writes for a pair, and the pseudo-labels of its --labels.
 
-A later call adds to the labels' folder, but refuses a different input with an existing name.
+A later call adds to both folders, but refuses a different input with an existing name.
 """
 
 from argparse import Namespace
@@ -39,17 +39,17 @@ def check_outputs(
     inputs = [*(file for pair in pairs for file in (pair.left, pair.right)), args.intrinsics]
     results = Outputs(args.out, "stereo/infer.py", inputs, args.overwrite)
     items = [_item(args, pair, weights) for pair in pairs]
+    written = {pair: [(results, item)] for pair, item in zip(pairs, items, strict=True)}
+    if args.labels:
+        labels = Outputs(args.labels, "stereo/infer.py", inputs, args.overwrite, "--labels")
+        labelled = [_labels_item(pair, it.job) for pair, it in zip(pairs, items, strict=True)]
+        labels.check(labelled)
+        for pair, item in zip(pairs, labelled, strict=True):
+            written[pair].insert(0, (labels, item))
     results.check(items)
     least = 4 * (args.format == "pfm") + 4 * bool(args.intrinsics)  # bytes per pixel
     remedy = f"use --get_pc 0 or --format {'npz' if args.x_offset else 'png'}"
     results.check_space(items, least * pixels, remedy)
-    written = {pair: [(results, item)] for pair, item in zip(pairs, items, strict=True)}
-    if args.labels:
-        labels = Outputs(args.labels, "stereo/infer.py", inputs, args.overwrite, "--labels")
-        items = [_labels_item(pair, it.job) for pair, it in zip(pairs, items, strict=True)]
-        labels.check(items)
-        for pair, item in zip(pairs, items, strict=True):
-            written[pair].insert(0, (labels, item))
     return written
 
 
@@ -142,7 +142,7 @@ def _item(args: Namespace, pair: Pair, weights: str | Path) -> Item:
     if args.intrinsics:
         files += [f"{name}_depth.npy"] + [f"{name}.ply"] * bool(args.get_pc)
     job = digest_of(args, [weights, pair.left, pair.right, args.intrinsics], _FILES)
-    return Item(name, files, job=job)
+    return Item(name, files, job=job, source=pair.left, content=content_of(pair.left))
 
 
 def _labels_item(pair: Pair, job: str) -> Item:
