@@ -116,6 +116,17 @@ class Item:
         self.understood.add(key)
         return array
 
+    def valid(self, label: str, shape: Shape, prefix: str = "") -> np.ndarray | None:
+        """Returns where the key `label` is valid, by `valid_mask` and by its other usual names.
+
+        prefix: of the two names that lack the label, for a second label such as the right view's.
+        """
+        names = [f"{prefix}valid_mask", f"{prefix}valid", f"valid_{label}"]
+        names += [f"{label}_valid", f"{label}_mask"]
+        masks = [self.shared(name, shape) for name in names if name not in self._taken]
+        masks = [mask for mask in masks if mask is not None]
+        return np.logical_and.reduce(masks) if masks else None
+
     def add(self, key: str, form: Form) -> bool:
         """Registers an extra key that the trainer's reader will add to the sample.
 
@@ -180,6 +191,9 @@ class Item:
         self.forms = {}
         for key, value in self._values.items():
             if key in self._taken:
+                continue
+            if key in reserved and key in self.understood:
+                self.understood.remove(key)  # the trainer's own key of that name follows it
                 continue
             if key in reserved or key in ("position", "bad", "set"):
                 raise self.mistake(key, "is a reserved batch key", "another name")

@@ -100,7 +100,7 @@ class ClassClips:
         video = item.image("video", ("T",), self.channels)
         tracks = item.array("tracks", ("T", "N", 2), np.float32)
         visible, known = with_places(tracks, *_flags_of(item))
-        if "known" not in item and "valid_mask" not in item.understood:
+        if "known" not in item and not item.understood:
             refuse_key_frames(item.where, tracks, visible, known)
         places = tracks[visible]
         if places.size and np.abs(places).max() <= 1 and (places % 1).any():
@@ -153,10 +153,7 @@ def _flags_of(item: Item) -> tuple[np.ndarray, np.ndarray]:
         known = flags > 0
     if "known" in item:
         known = item.array("known", ("T", "N"), bool)
-    if "valid" in item:
-        expected = "'valid_mask' or 'known' (T, N) to mark valid labels, or another name"
-        raise item.mistake("valid", "is a reserved batch key", expected)
-    valid = item.shared("valid_mask", ("T", "N"))
+    valid = item.valid("tracks", ("T", "N"))
     if valid is not None:
         visible &= valid
         known &= valid

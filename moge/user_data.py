@@ -169,7 +169,7 @@ def _depth_of(item: Item) -> np.ndarray:
     if "valid" in item:
         valid = item.array("valid", ("H", "W"), bool)
         depth[~valid & np.isfinite(depth)] = np.nan
-    valid = item.shared("valid_mask", ("H", "W"))
+    valid = item.valid("depth", ("H", "W"))
     if valid is not None:
         depth[~valid & np.isfinite(depth)] = np.nan
     if "sky" in item:

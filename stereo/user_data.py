@@ -6,8 +6,8 @@
 and, if the data has them,
 
     right_disparity           (H, W) the same for the right view; enables horizontal flips
-    valid_mask                (H, W) bool, True where `disparity` is valid. Alias: disparity_mask
-    right_valid_mask          the same for `right_disparity`. Alias: right_disparity_mask
+    valid_mask                (H, W) bool, True where `disparity` is valid. Alias: valid
+    right_valid_mask          the same for `right_disparity`. Alias: right_valid
     non_occluded              (H, W) bool, the pixels that both cameras see, for `mask: noc`
     sparse                    True if the disparities are isolated points, e.g. from LiDAR
 
@@ -145,9 +145,9 @@ class UserPairs(Sequence):
 def _arrays_of(item: Item) -> Arrays:
     left = item.image("left_image")
     right = item.image("right_image")
-    disparities = {"left": _masked(item, "disparity", "valid_mask")}
+    disparities = {"left": _masked(item, "disparity")}
     if "right_disparity" in item:
-        disparities["right"] = _masked(item, "right_disparity", "right_valid_mask")
+        disparities["right"] = _masked(item, "right_disparity")
     sparse = item.value("sparse", False)
     if not isinstance(sparse, int | np.bool_):
         raise item.mistake("sparse", f"is {a_type(sparse)}", "True or False")
@@ -158,11 +158,11 @@ def _arrays_of(item: Item) -> Arrays:
     return Arrays(left, right, disparities, bool(sparse), maps, others, item.path)
 
 
-def _masked(item: Item, key: str, mask_key: str) -> np.ndarray:
+def _masked(item: Item, key: str) -> np.ndarray:
     disparity = item.array(key, ("H", "W"), np.float32)
     if f"{key}_mask" in item:
         disparity[~item.array(f"{key}_mask", ("H", "W"), bool)] = 0
-    valid = item.shared(mask_key, ("H", "W"))
+    valid = item.valid(key, ("H", "W"), key.removesuffix("disparity"))
     if valid is not None:
         disparity[~valid] = 0
     return disparity

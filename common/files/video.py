@@ -29,7 +29,7 @@ import numpy as np
 from ..errors import DiskFull, is_full
 from ..system import command, is_older
 from .disk import blame, tell_once
-from .images import HEIF, IMAGES, REMEDY, UNREAD, VIDEOS, shown_size
+from .images import HEIF, IMAGES, REMEDY, UNREAD, VIDEOS, decode, shown_size
 
 if TYPE_CHECKING:
     import av
@@ -60,7 +60,7 @@ def read_video(path: str | Path) -> Iterator[np.ndarray]:
     changes. `path` may also be a pipe, a pattern such as `frames/%06d.png`, or a URL; an existing
     file of that name takes precedence. A server has 30 seconds to answer.
 
-    In MPEG-TS and Matroska files, FFmpeg may skip a damaged part without reporting it.
+    FFmpeg does not report every piece that was cut out of a file, nor a hole in piped MPEG-TS.
 
     The infer.py scripts read files in the same way, and pi3's script also reads URLs. They measure
     time from the first frame. If the pixels are not square (DV, HDV, AVCHD), moge and pi3 stretch
@@ -101,6 +101,8 @@ class VideoReader:
         self._opened = None
         if self.path.suffix.lower() in {*UNREAD, *HEIF} - {".gif"}:
             raise ValueError(f"{path}: neither a video nor a readable image: {REMEDY}")
+        if self.path.suffix.lower() in (".tif", ".tiff") and self.path.is_file():
+            decode(path)  # refuses a stack, of which FFmpeg reads only the first page
         with ExitStack() as stack:
             container, stream = stack.enter_context(_open(self._source))
             self.length = _indexed_length(container, stream)
@@ -336,13 +338,14 @@ def _open(path: str | Path) -> Iterator[tuple[InputContainer, av.VideoStream]]:
 def _decode(container: InputContainer, stream: av.VideoStream) -> Iterator[av.VideoFrame | None]:
     """Yields the frames of `stream`, and a None for each part that cannot be decoded."""
     failure = require_av().FFmpegError
-    packets = (packet for packet in container.demux(stream) if packet.size)
+    packets = _packets(container, stream)
     index = stream.index_entries if container.format.name == "avi" else []
     for number in itertools.count():
         try:
-            packet = next(packets, None)  # None flushes the decoder
+            packet, follows_hole = next(packets, (None, False))  # None flushes the decoder
         except failure:
-            packet = None
+            packet, follows_hole = None, True
+        if follows_hole:
             yield None
         if (
             packet
@@ -362,6 +365,45 @@ def _decode(container: InputContainer, stream: av.VideoStream) -> Iterator[av.Vi
         yield from _decoded(stream, packet)
         if packet is None:
             return
+
+
+def _packets(container: InputContainer, stream: av.VideoStream) -> Iterator[tuple[av.Packet, bool]]:
+    """Yields each packet of `stream`, and whether frames were lost before it.
+
+    They were if the time jumps where the demuxer has skipped bytes, which it does without a word.
+    A pause, or joined segments, make only the time jump.
+    """
+    is_dense = container.format.name in ("matroska,webm", "flv")  # packets follow one another
+    before = None
+    end = None  # of the last packet of any stream
+    since_skip = math.inf  # in packets: with B-frames, the time jumps a few packets later
+    for packet in container.demux() if is_dense else container.demux(stream):
+        if not packet.size:
+            continue
+        start = max(packet.pos or 0, end or 0)  # laced packets share one position
+        since_skip = 0 if start - (end or start) > 1024 else since_skip
+        end = start + packet.size + sum(it.data_size for it in packet.iter_sidedata())
+        if packet.stream.index != stream.index:
+            continue
+        is_lost = False
+        if before and (packet.dts or 0) - (before.dts or 0) > 1.5 * (before.duration or 0):
+            is_lost = since_skip < 4 if is_dense else _is_out_of_sync(container, before, packet)
+        yield packet, is_lost
+        before = packet if packet.pos is not None and packet.dts is not None else before
+        since_skip += 1
+
+
+def _is_out_of_sync(container: InputContainer, before: av.Packet, packet: av.Packet) -> bool:
+    """Whether an MPEG-TS file has bytes between two packets that belong to none."""
+    path = container.name.removeprefix("file:")
+    if container.format.name != "mpegts" or not os.path.isfile(path):
+        return False
+    with open(path, "rb") as file:
+        file.seek(before.pos or 0)
+        between = file.read(max(0, (packet.pos or 0) - (before.pos or 0)))
+    # Its own packets begin with "G". Blu-ray's have four bytes before that, and others 16 after
+    forms = (0, 188), (4, 192), (0, 192), (0, 204)
+    return all(between[first::size].strip(b"G") for first, size in forms)
 
 
 def _decoded(stream: av.VideoStream, packet: av.Packet | None) -> list[av.VideoFrame | None]:

@@ -25,6 +25,7 @@ from . import frames
 from .consistency import UNITS, usual_unit
 
 METRES = (0.1, 500.0)  # where the median depth of a scene may lie, unless its unit is stated
+_FARTHEST = 100  # metres: a larger median in new data is more likely to be millimetres
 _NEAREST = 0.01  # metres: no scene is nearer, not even in an endoscope
 _KINECT = 0.00289  # 1 / m: the first Kinect and its like step by this times the square of the depth
 _KINECT_REACH = 15  # metres
@@ -235,6 +236,10 @@ def check_unit(folder: Path, depths: list[Path], camera: Camera, depth_scale: fl
     stored = some_stored(depths) or [read_stored(depths[0])]  # which raises the first one's error
     default = default_scale(stored[0])
     if scale := depth_scale or camera.depth_scale:
+        if default != 1 and not depth_scale and 0 < scale <= 1:
+            fault = f"the camera file has depth_scale {scale:g}, but the depth is in whole numbers"
+            remedy = f"pass --depth_scale {1000 / scale:g} if a unit is {scale:g} mm, as in BOP"
+            raise ValueError(f"{folder}: {fault}: {remedy}, or {1 / scale:g} if it is {scale:g} m")
         if default != 1 or scale < 0:  # floats may be kilometres
             check_scale(scale)
         return
@@ -246,11 +251,12 @@ def check_unit(folder: Path, depths: list[Path], camera: Camera, depth_scale: fl
     if found and abs(np.log(np.median(found) / default)) > 0.2:
         usual = usual_unit(float(np.median(found)), 0.2)
         fault = f"the depth has the steps of a Kinect with {usual:g} units per metre"
-        raise ValueError(f"{folder}: {fault}: pass --depth_scale {usual:g}, or the true unit")
+        remedy = f"pass --depth_scale {usual:g}, or --depth_scale {default:g} for {unit(default)}"
+        raise ValueError(f"{folder}: {fault}: {remedy} from another camera")
     known = np.concatenate([it[(it > 0) & ~far_plane(in_metres(it))] for it in maps])
     if known.size and frames.is_metric(folder):
         middle = np.median(known) / default
-        if not METRES[0] < middle < METRES[1]:
+        if not METRES[0] < middle < _FARTHEST:
             fault = f"read as {unit(default)}, the median depth is {middle:.3g} m"
             remedy = "pass the units per metre as --depth_scale: 1 for metres, 1000 for millimetres"
             raise ValueError(f"{folder}: {fault}: {remedy}")

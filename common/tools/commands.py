@@ -62,7 +62,7 @@ Ambiguous images and depth maps, also in training and inference (*: the choice i
   another format
   an EXR file with layers     the layer called depth
   millimetres or metres       millimetres for integer files, unless camera.json or --depth_scale
-                              says otherwise; implausible depth is rejected
+                              says otherwise; a median outside 0.1 to 100 m is refused
   an EXIF rotation            ignored, unless only the rotated image matches the camera or
                               the depth map
   several camera files        per-frame before shared files; camera.json before intrinsics.txt *
