@@ -5,6 +5,7 @@ from pathlib import Path
 import numpy as np
 from PIL import Image
 
+from common.files import storage
 from common.files.images import decode, read_image
 
 FILES = {"color": "rgb", "normal": "normals"}
@@ -18,6 +19,13 @@ def open_picture(path: str | Path) -> Image.Image:
     if pixels.dtype == np.uint16 and pixels.ndim == 3:  # a dark rendering has all 16 bits too
         pixels = (pixels >> 8).astype(np.uint8)
     return Image.fromarray(pixels if pixels.dtype == np.uint8 else read_image(path))
+
+
+def is_lossy(path: Path) -> bool:
+    """Whether an image file is a JPEG, or a WebP that is not lossless."""
+    if path.suffix.lower() == ".webp":
+        return b"VP8L" not in storage.read_bytes(path)[:64]
+    return path.suffix.lower() in (".jpg", ".jpeg")
 
 
 def background_color(name: str | float, rng: np.random.Generator | None = None) -> np.ndarray:

@@ -9,11 +9,14 @@ from common.files import storage
 from common.files.depth import fit_depth
 from common.files.disk import tell_once
 from common.files.frames import MAP_NAME, has_aspect, list_frames, name_of, pair_with
-from common.files.images import read_rgba
+from common.files.images import decode, read_alpha, read_rgba
 from common.files.storage import until_changed
+
+from ..pictures import is_lossy
 
 WORDS = ("mask", "matte", "alpha")  # words that mark a file name as a mask
 FOLDERS = ("mask", "masks", "alpha", "mattes")  # mask folders, inside or next to the image folder
+LABELS = 16  # a mask with at most so many values numbers parts; one with more is a matte
 WIDTH = 320  # image width in pixels at which edges are measured
 FAINT, SOFT = 3, 12  # levels per pixel at that width: the gradients of a faint and of a clear edge
 
@@ -61,12 +64,15 @@ def _mask_folders(place: Path) -> list[Path]:
 
 def read_mask(path: Path, shape: tuple[int, ...]) -> np.ndarray:
     """Reads a mask file as an alpha channel (H, W) uint8, resized to `shape`."""
-    rgba = read_rgba(path)
-    if not has_aspect(rgba, shape[::-1]):
-        sizes = f"{rgba.shape[1]}x{rgba.shape[0]}, but its image is {shape[1]}x{shape[0]}"
+    pixels = np.atleast_3d(decode(path, oriented=True))  # 8 bits would round small numbers to 0
+    alpha = read_alpha(path)
+    levels = pixels[..., :3].max(-1) if alpha is None else alpha
+    if not has_aspect(levels, shape[::-1]):
+        sizes = f"{levels.shape[1]}x{levels.shape[0]}, but its image is {shape[1]}x{shape[0]}"
         raise ValueError(f"{path}: the mask is {sizes}: both must have the same aspect ratio")
-    levels = rgba[..., 3] if rgba[..., 3].min() < 255 else rgba[..., :3].max(-1)
-    mask = levels > levels.max() / 2  # handles 0/1 masks too, and removes JPEG ringing
+    values = np.unique(levels)
+    is_labelled = values[0] == 0 and len(values) <= LABELS and not is_lossy(path)
+    mask = levels > (0 if is_labelled else np.nanmax(values) / 2)  # the half removes JPEG ringing
     if border_of(mask).mean() > 0.9 and not mask.all():
         tell_once(f"{path.parent}: the masks are white at the border: treating black as the object")
         mask = ~mask

@@ -64,6 +64,7 @@ def photo(width=64, height=48, seed=0):
 
 
 DISC = cv2.circle(np.zeros((96, 128), np.uint8), (64, 48), 30, 255, -1)
+PARTS = DISC // 255 * np.uint8(1 + np.arange(128) // 43)  # numbered 1 to 3
 
 
 @pytest.mark.parametrize(
@@ -75,6 +76,11 @@ DISC = cv2.circle(np.zeros((96, 128), np.uint8), (64, 48), 30, 255, -1)
         ("masks/00.png", DISC),
         ("00_mask.jpg", DISC),
         ("00_mask.png", 255 - DISC),
+        ("00_mask.png", PARTS),
+        ("00_mask.png", np.uint16(PARTS) ** 8),
+        ("00_mask.png", np.uint8([[0, 0, 0], [0, 0, 64], [64, 0, 0], [0, 255, 0]])[PARTS]),
+        ("00_mask.png", np.maximum(DISC, np.arange(128, dtype=np.uint8) % 20)),  # a noisy matte
+        ("00_mask.png", np.maximum(DISC, 60)),  # false colours
     ],
 )
 def test_a_mask_beside_a_photograph_is_its_alpha(name, mask, tmp_path):
@@ -87,10 +93,17 @@ def test_a_mask_beside_a_photograph_is_its_alpha(name, mask, tmp_path):
     assert (condition[:, 16, 2] == 1).all()  # the white background
 
 
-def test_turntable_photographs_are_cut_out_by_their_masks(tmp_path, capsys):
+def test_the_few_levels_of_a_lossy_mask_are_no_parts(tmp_path):
+    Image.fromarray(DISC).save(tmp_path / "mask.jpg", quality=98)
+    assert 2 < len(np.unique(read_image(tmp_path / "mask.jpg"))) <= 16
+    assert (masks.read_mask(tmp_path / "mask.jpg", DISC.shape) == DISC).all()
+
+
+@pytest.mark.parametrize("mask", [DISC, PARTS], ids=["plain", "parts"])
+def test_turntable_photographs_are_cut_out_by_their_masks(mask, tmp_path, capsys):
     for i in range(8):
         write_image(tmp_path / "box" / f"{i}.jpg", photo(128, 96, i))
-        write_image(tmp_path / "box" / "masks" / f"{i}.png", DISC)
+        write_image(tmp_path / "box" / "masks" / f"{i}.png", mask)
     assert tools.convert(tmp_path / "box", tmp_path / "out", 64, False) == []
     alpha = np.array(Image.open(tmp_path / "out/box/box/rgb_000_front.png"))[..., 3]
     assert (alpha > 127).mean() == pytest.approx(np.pi * 0.375**2, rel=0.05)
