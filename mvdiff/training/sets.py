@@ -36,7 +36,8 @@ _AMP = {None: "off", torch.bfloat16: "bf16", torch.float16: "fp16"}
 def open_sets(workspace: Workspace, frozen: Frozen, saved: State) -> tuple[RunData, Shown]:
     """Opens the training, replay and held-out data. A new run also checks a few objects."""
     cfg, log = workspace.cfg, workspace.log
-    dataset, held_out, trained = open_data(cfg, frozen, saved.get("about", {}).get("held_out"))
+    earlier = saved["about"].get("held_out", {}) if saved else None
+    dataset, held_out, trained = open_data(cfg, frozen, earlier)
     if cfg.data.check and workspace.origin != workspace.checkpoints:
         if not cfg.debug and not cfg.data.cache:
             log.text(dataset.check())

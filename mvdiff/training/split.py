@@ -1,7 +1,8 @@
 """Which objects a run trains on, and which it holds out.
 
 A new run holds out the last `val.objects` objects, as the official code does. Its checkpoints name
-them, so that they stay held out when objects are added or removed, and eval.py can find them.
+them, so that eval.py can find them, and they stay held out when objects are added or removed: in
+that run, and in those that start from it on the same data.
 """
 
 import hashlib
@@ -18,7 +19,7 @@ from common.weights import mapping_files, read_tensors
 
 from ..cache import Cache
 from ..readers import list_objects, mesh_of
-from ..weights import trained_file
+from ..weights import trained_file, weights_file
 
 Split = dict[str, Any]  # see `record_split`
 
@@ -28,7 +29,8 @@ def split_objects(
 ) -> tuple[Any, Sequence[str]]:
     """(objects to train on, objects to validate on). With a cache only the second have pictures.
 
-    earlier: the split of a resumed run. It is kept unless `val.objects` has changed.
+    earlier: the split of a resumed run, {} if it has none; None: that of the initial weights. It is
+        kept unless `val.objects` has changed.
     """
     lists = (cfg.data.object_list, cfg.data.invalid_list)
     count = cfg.val.objects
@@ -46,6 +48,8 @@ def split_objects(
     with_pictures = list_objects(cfg.data.root, *lists) if cache else names
     val_names = with_pictures[-count:]
     has_moved = False
+    if earlier is None and (start := weights_file(cfg) or cfg.parts.unet or cfg.init):
+        earlier = _split_of_run(start, cfg.data.root)
     if earlier and earlier["count"] == count and earlier["names"] != list(val_names):
         kept = set(earlier["names"])
         val_names = [name for name in with_pictures if name in kept] or val_names
@@ -78,12 +82,16 @@ def record_split(cfg: Options, val_names: Sequence[str]) -> Split:
     return {"root": _digest(cfg.data.root), "count": cfg.val.objects, "names": list(val_names)}
 
 
-@mapping_files()
 def held_out_of_run(weights: str | Path, root: str) -> set[str]:
     """The objects of `root` that the run of these weights held out; none for other weights."""
+    return set(_split_of_run(weights, root).get("names", ()))
+
+
+@mapping_files()
+def _split_of_run(weights: str | Path, root: str) -> Split:
     file = trained_file(weights)
     split = read_tensors(file)[1].get("held_out") if file and file.suffix == ".pt" else None
-    return set(split["names"]) if split and split["root"] == _digest(root) else set()
+    return split if split and split["root"] == _digest(root) else {}
 
 
 def _digest(root: str) -> str:

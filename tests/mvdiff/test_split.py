@@ -5,6 +5,7 @@ import shutil
 from pathlib import Path
 
 import pytest
+import torch
 from mvdiff_runs import renders as renders
 from mvdiff_runs import small
 from mvdiff_spheres import spheres as spheres
@@ -55,6 +56,19 @@ def test_a_split_moves_only_with_val_objects(tmp_path):
     assert split(1, earlier) == [["ant", "bee", "dog"], ["cat_pose0"]]
     assert split(1, None)[1] == ["dog"]
     assert split(2, earlier) == [["ant", "bee"], ["cat_pose1", "dog"]]
+
+
+def test_a_new_run_holds_out_what_its_initial_run_did(tmp_path):
+    root, weights = tmp_path / "data", tmp_path / "run.pt"
+    for name in ("ant", "bee", "cat", "dog"):
+        write_object(root, name)
+    words = [f"data.root={root}", "val.objects=1", f"init={weights}"]
+    held_out = record_split(train.parse(words), ["bee"])
+    torch.save({"model": {"weight": torch.zeros(1)}, "held_out": held_out}, weights)
+    assert split_of(*words) == [["ant", "cat", "dog"], ["bee"]]
+    assert split_of(words[0], "val.objects=2", words[2])[1] == ["cat", "dog"]
+    assert split_of(f"data.root={shutil.copytree(root, tmp_path / 'b')}", *words[1:])[1] == ["dog"]
+    assert split_objects(train.parse(words), None, {})[1] == ["dog"]  # resumed, with none stored
 
 
 @pytest.mark.expensive
