@@ -10,7 +10,7 @@ from torch import Tensor
 
 from common.draw import sheet
 from common.files.images import write_image
-from common.files.outputs import Item, unstaged
+from common.files.outputs import Item, content_of, unstaged
 
 from ..draw import to_uint8
 from ..metrics import foreground
@@ -24,11 +24,11 @@ _VIEWS += ("normals/normals_000_*.png", "masked_colors/rgb_000_*.png")
 _MESH = ["mesh.ply", "turntable.png"]
 
 
-def item_of(name: str, with_mesh: bool = False) -> Item:
-    """Lists the output files in OUT/NAME as an `Item`."""
+def item_of(name: str, image: Path, with_mesh: bool = False) -> Item:
+    """Lists the output files of `image`, in OUT/NAME, as an `Item`."""
     patterns = [f"{glob.escape(name)}/{pattern}" for pattern in _VIEWS]
     files = [f"{name}/{file}" for file in ["grid.png", *_MESH * with_mesh]]
-    return Item(name, files, patterns)
+    return Item(name, files, patterns, source=image, content=content_of(image))
 
 
 def write_views(

@@ -132,3 +132,16 @@ def test_written_views_read_back(tmp_path):
         found = np.array(Image.open(tmp_path / f"{name}_000_front.png")) / 255
         assert np.abs(found[..., :3] - image.permute(1, 2, 0).numpy()).max() < 0.51 / 255
         assert found[:, 4:, 3].all() and not found[:, :4, 3].any()
+
+
+@pytest.mark.expensive
+def test_the_views_of_another_image_with_the_same_name_stay(tmp_path):
+    first, second = tmp_path / "day1/0000.png", tmp_path / "day2/0000.png"
+    for file, degrees in ((first, 0), (second, 90)):
+        file.parent.mkdir()
+        Image.open(OBJECT).rotate(degrees).save(file)
+    words = "--checkpoint", "small", "--steps", 1, "--out", tmp_path / "out"
+    script("mvdiff/infer.py", first, *words)
+    assert "day1" in script("mvdiff/infer.py", second, *words, code=2).splitlines()[-1]
+    script("mvdiff/infer.py", first, *words)
+    script("mvdiff/infer.py", second, *words, "--overwrite")
