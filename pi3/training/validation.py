@@ -60,13 +60,17 @@ def pose_scores(
     """Errors in degrees of all pairs of one scene, lists named as PAIRS, and its "point_error".
     If some pairs have no baseline, the list "has_baseline" tells `summary` which. published: it
     does not, so that those count as wrong, and the effect of depth edges is not limited as
-    `point_pairs` and `depth_pairs` describe. Every label counts either way.
+    `point_pairs` and `depth_pairs` describe. Every label counts either way. If `truth` has the
+    numbers of the "frames", two views of one frame are no pair.
     """
     to_camera = (np.linalg.inv(x.astype(float)) for x in (out["camera_poses"], truth["poses"]))
     pairs = zip(PAIRS, metrics.relative_pose_errors(*to_camera), strict=True)
     error = metrics.point_error(*point_pairs(out, truth, published))
-    scores = {name: errors.tolist() for name, errors in pairs} | {"point_error": error}
-    if not published and not (moved := with_baseline(truth)).all():
+    frames = np.asarray(truth.get("frames", range(len(truth["poses"]))))
+    first, second = np.triu_indices(len(frames), 1)
+    is_pair = frames[first] != frames[second]
+    scores = {name: errors[is_pair].tolist() for name, errors in pairs} | {"point_error": error}
+    if not published and not (moved := with_baseline(truth)[is_pair]).all():
         scores["has_baseline"] = moved.tolist()
     return scores
 
@@ -160,7 +164,7 @@ def _pose_summary(rows: list[dict], method: str) -> dict[str, float]:
     rotation = np.concatenate([row[method + "rotation"] for row in rows])
     translation = np.concatenate([row[method + "translation"] for row in rows])
     flags = [row.get("has_baseline", [True] * len(row[method + "rotation"])) for row in rows]
-    moved = np.concatenate(flags)
+    moved = np.concatenate(flags).astype(bool)  # an empty list makes floats
     scores = metrics.pose_accuracy(rotation, np.where(moved, translation, 0.0))
     scores["rot_deg"] = float(np.median(rotation))
     directions = [name for name in scores if name.startswith("rta")]
@@ -188,7 +192,7 @@ def summary(rows: list[dict]) -> dict[str, float]:
     """
     result = {}
     for method in ("", "sift_"):
-        if f"{method}rotation" in rows[0]:
+        if any(len(row.get(f"{method}rotation", ())) for row in rows):
             result |= _pose_summary(rows, method)
     names = {name for row in rows for name in row if name.removeprefix("sift_") not in PAIRS}
     for name in sorted(names - {"has_baseline", "failed", "refined"}):
@@ -238,7 +242,7 @@ def validate(
             losses = total_loss(out, batch, cfg.loss, cfg.conf_target)
             if position >= count:
                 continue
-            out, truth = as_arrays(out), truth_of(batch, published=False)
+            out, truth = as_arrays(out), truth_of(batch, published=False) | {"frames": frames}
             row = {f"loss/{name}": float(value) for name, value in losses.items()}
             rows[name, position] = row | sample_scores(out, truth)
             if position < drawn and samples is next(iter(sets.values())):

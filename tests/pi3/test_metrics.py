@@ -156,6 +156,22 @@ def test_repeated_views_are_scored_by_rotation_unless_published():
     assert then["auc@30"] == pytest.approx(200 / 3) and "without_baseline" not in then
 
 
+@pytest.mark.parametrize("published", [False, True])
+def test_no_frame_is_scored_against_itself(published):
+    poses = np.stack([invariances.view(Change(), time).pose for time in (0.0, 0.0, 1.0)])
+    truth = {"poses": poses, "points": np.zeros((3, 2, 2, 3)), "mask": np.zeros((3, 2, 2), bool)}
+    wrong = poses.copy()
+    wrong[2, :3, :3] @= Rotation.from_euler("x", 90, degrees=True).as_matrix()
+    out = {"camera_poses": wrong, "points": truth["points"]}
+    twice, standing, alone = (
+        sample_scores(out, truth | {"frames": np.array(frames)}, published)
+        for frames in ([7, 7, 9], [7, 8, 9], [7, 7, 7])
+    )
+    assert summary([alone, twice])["rra@5"] == 0 and "without_baseline" not in summary([twice])
+    assert summary([standing])["rra@5"] == pytest.approx(100 / 3)
+    assert "rra@5" not in summary([alone])
+
+
 def test_summary_pools_pairs_and_pixels():
     rows = [
         {"rotation": [1.0], "translation": [1.0], "ate": 1.0, "abs_rel": 1.0, "valid_pixels": 30},
