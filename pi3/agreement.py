@@ -19,9 +19,7 @@ from common.verdict import Finding
 
 from . import epipolar
 from .layouts.folder import AXES, DIRECTIONS, RGBDFolder, from_opencv, to_opencv
-from .layouts.public import WAI, Hypersim
-from .readers import Reader, depth_flags
-from .user_data import UserClass
+from .sampling import Reader
 
 SIDE = 168  # pixels, the height of the pictures that are drawn
 QUICK_SIDE = 200  # pixels, of the views for a `glance`
@@ -115,8 +113,8 @@ def examine(reader: Reader, item: int) -> Finding:
     poses = [*forms(reader), *LAGGING]
     matches = fit.find_matches(frames, len(numbers))
     given, points = fit.agreeing(frames, matches, posed=True)
-    is_centred = not isinstance(reader, Hypersim)  # many of its lenses are shifted or tilted
-    readings, better, factor = fit.find_faults(frames, len(numbers), matches, poses, is_centred)
+    found = fit.find_faults(frames, len(numbers), matches, poses, reader.is_centred)
+    readings, better, factor = found
     other, _ = fit.agreeing(better, matches, posed=True)
     spread = reader.with_poses(item, numbers[:: len(numbers) // 4 + 1])
     some = [reader.depth(reader.read(item, number).depth) for number in spread]
@@ -240,12 +238,9 @@ def setting_of(reader: Reader, faults: list[Reading]) -> str:
     if not all(reading.options for reading in faults):
         return ""
     options = {key: value for reading in faults for key, value in reading.options.items()}
-    if isinstance(reader, WAI) and options.keys() == {"half_pixel"}:
-        return f"data.wai.half_pixel={options['half_pixel']}"
-    is_class = isinstance(reader, UserClass) and reader.kind == "folder"
-    if not (is_class or isinstance(reader, RGBDFolder)):
+    if not options.keys() <= set(reader.settable):
         return ""
-    return " ".join(f"data.folder.{key}={value}" for key, value in options.items())
+    return " ".join(f"data.{reader.section}.{key}={value}" for key, value in options.items())
 
 
 def examine_each(reader: Reader, items: list[int], thorough: int | None = None) -> list[Finding]:
@@ -266,7 +261,7 @@ def check(readers: list[Reader], way_out: str = "data.check=false trains anyway"
     for reader in readers:
         if reader.left_out:
             lines.append(f"WARNING: {reader.left_out}")
-        flags = depth_flags(reader)
+        flags = reader.depth_flags()
         alone = sum(not flag for flag in flags)
         if alone:
             counts = f"{alone} of {len(flags)} sequences{verdict.extent(len(flags), len(reader))}"

@@ -48,7 +48,10 @@ class Reader(rgbd.Reader):
     axes = "opencv"
     pose_scale = 1.0  # units a metre
     half_pixel = False  # pixel centres at halves
+    section = "folder"  # its place below `data` in the config
+    settable: tuple[str, ...] = ()  # the keys there that say what the files hold
 
+    is_centred = True  # principal points are expected near the image centre
     is_own = False  # the sequences are the user's, with no window that is known to suit them
     has_normals: bool | None = True  # see `with_normals`
     mask_prob = 0.0  # how often a sample leaves out what is not the object

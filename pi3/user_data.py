@@ -38,7 +38,7 @@ from common.rgbd.frames import Frame
 from common.user_data import UserSet
 
 from . import sampling
-from .layouts.folder import check_form, to_opencv, without_scale
+from .layouts.folder import FOLDER_OPTIONS, check_form, to_opencv, without_scale
 from .sampling import BATCH_KEYS, LostPose
 
 _FLAGS = ("has_depth", "has_normals", "in_metres")
@@ -90,6 +90,7 @@ class UserClass(sampling.Reader):
         self.z_far = z_far
         self.has_normals = has_normals is not False
         self.kind = kind
+        self.settable = FOLDER_OPTIONS if kind == "folder" else ()
         self.root = Path(root)
         self.left_out = ""
         self.assumes_metres = False  # a frame has had float depth, and has not stated its unit

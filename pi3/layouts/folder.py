@@ -92,6 +92,7 @@ class RGBDFolder(sampling.Reader):
     )
     choose = staticmethod(sampling.video_frames)
     is_own = True
+    settable = FOLDER_OPTIONS
 
     def __init__(
         self,

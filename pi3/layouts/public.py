@@ -90,6 +90,7 @@ class Hypersim(sampling.Reader, hypersim.Hypersim):
     """
 
     metres = True
+    is_centred = False  # many of its lenses are shifted or tilted
     choose = staticmethod(sampling.tartanair_frames)  # the camera turns fast
 
     def __init__(self, root: str | Path, split: str = "train"):
@@ -138,6 +139,8 @@ class WAI(Scenes, layouts.WAI):
     """Scenes of the WAI layout. z_far, metres: None: see FAR. has_normals: None: see SMOOTH."""
 
     fewest = 2
+    section = "wai"
+    settable = ("half_pixel",)
     choose = staticmethod(sampling.video_frames)  # where nothing is known of what frames see
 
     def with_normals(self, item: int) -> bool:
