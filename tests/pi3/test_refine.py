@@ -91,6 +91,21 @@ def test_depth_is_bent_towards_the_points(scene, one_start):
     assert off.std((1, 2)).mean() < 0.7 * np.log(ramp).std()
 
 
+def test_what_is_fixed_to_a_zooming_camera_is_not_linked():
+    rng = np.random.default_rng(0)
+    points = rng.uniform((-1, -1, 2), (1, 1, 4), (100, 3))
+    gripper = rng.uniform(-0.3, 0.3, (60, 2))
+    descriptors = rng.random((160, 128), np.float32)
+    focal, features = np.array([400.0, 520.0]), []
+    for lens, seen in zip(focal, (points, points + np.array([0.3, 0, 0.2])), strict=True):
+        rays = np.concatenate([seen[:, :2] / seen[:, 2:], gripper])
+        features.append((lens * rays + (319.5, 239.5), descriptors))
+    depth = np.ones((2, 48, 64))
+    sights = refinement.find_sights(features, np.array([640, 480]), depth, focal, False)
+    linked = sights.place[sights.view == 0] / focal[0]
+    assert len(linked) > 90 and np.abs(linked[:, None] - gripper).max(2).min() > 1e-6
+
+
 @pytest.mark.expensive
 def test_what_is_fixed_to_the_camera_does_not_count(scene, one_start):
     """Such as a gripper, the bonnet of a car, or a sign that is drawn over the image."""
