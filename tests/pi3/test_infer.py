@@ -25,6 +25,7 @@ from pi3.inference.results import world_normals
 from pi3.model import Pi3, Pi3X
 from pi3.nets.geometry import unproject
 from pi3.weights import load_model
+from synth.pi3 import views
 
 SMALL = "--checkpoint", "small", "--no-refine"
 
@@ -142,6 +143,19 @@ def test_results_beside_the_photographs(tmp_path):
     assert (tmp_path / "overview.jpg").exists() and find_inputs([tmp_path]) == photographs
 
 
+@pytest.mark.expensive
+def test_the_scene_of_other_images_with_the_same_names_stays(tmp_path):
+    photos(tmp_path / "day1", ["0.png", "1.png"], (30, 40))
+    photos(tmp_path / "day2", ["0.png", "1.png"], (33, 44))
+    photos(tmp_path / "other", ["a.png", "b.png"])
+    words = *SMALL, "--pixel_limit", 1000, "--out", tmp_path / "out"
+    script("pi3/infer.py", tmp_path / "day1", *words)
+    assert "day1" in script("pi3/infer.py", tmp_path / "day2", *words, code=2).splitlines()[-1]
+    script("pi3/infer.py", tmp_path / "day1/0.png", *words)
+    script("pi3/infer.py", tmp_path / "day2", *words, "--overwrite")
+    script("pi3/infer.py", tmp_path / "other", *words)
+
+
 def test_a_card_of_8_gb_takes_90_views_in_one_pass(monkeypatch):
     with torch.device("meta"):
         model = Pi3(enc_depth=1, dec_depth=2, head_depth=1)  # only the widths count
@@ -189,6 +203,33 @@ def test_pi3x_takes_a_camera_for_each_image_and_some_poses(tmp_path):
     words += ["--conditions", known, "--pixel_limit", 2500, "--out", tmp_path / "out"]
     assert "depth of 3, intrinsics of 3, poses of 2" in script("pi3/infer.py", *words)
     assert np.median(np.load(tmp_path / "out/cameras.npz")["depth"][0]) == pytest.approx(2, rel=0.5)
+
+
+@pytest.mark.expensive
+@pytest.mark.parametrize(
+    ("change", "has_depth", "fault"),
+    [
+        (np.linalg.inv, True, "world-to-camera"),
+        (np.linalg.inv, False, "world-to-camera"),
+        (lambda pose: np.diag([1e3, 1e3, 1e3, 1]) @ pose / [1e3, 1e3, 1e3, 1], True, "1000 times"),
+    ],
+    ids=["inverted", "inverted without depth", "millimetres"],
+)
+def test_conditions_that_the_images_disprove_are_refused(change, has_depth, fault, tmp_path):
+    known, frames = tmp_path / "known", views(4, 0, frames=4, size=(240, 320), fov=(60.0, 60.0))
+    for number, frame in enumerate(frames):
+        write(tmp_path / f"photos/{number}.png", frame["rgb"])
+        write(known / f"pose/{number}.txt", frame["cam_to_world"])
+        write(known / f"intrinsics/{number}.txt", frame["K"])
+        if has_depth and number:
+            write(known / f"depth/{number}.npy", frame["depth"])
+    words = ["pi3/infer.py", tmp_path / "photos", "--checkpoint", save_x(tmp_path), "--conditions"]
+    words += [known, "--pixel_limit", 2500, "--out", tmp_path / "out"]
+    assert "may be wrong" not in script(*words)
+    for number, frame in enumerate(frames):
+        write(known / f"pose/{number}.txt", change(frame["cam_to_world"]))
+    assert fault in script(*words, code=2).splitlines()[-1]
+    script(*words, "--no_check")
 
 
 def test_a_damaged_file_of_known_cameras_is_named_not_left_out(tmp_path):
