@@ -1,5 +1,6 @@
 """pi3/metrics.py and baselines.py on known values, and how the scores of scenes are pooled."""
 
+import json
 import math
 
 import invariances
@@ -8,6 +9,9 @@ import pytest
 import torch
 from evaluations import UNITS
 from invariances import Change
+from pi3_runs import fit
+from pi3_scenes import write_folder
+from runs import script
 from scipy.spatial.transform import Rotation
 
 from pi3 import baselines, metrics
@@ -170,6 +174,16 @@ def test_no_frame_is_scored_against_itself(published):
     assert summary([alone, twice])["rra@5"] == 0 and "without_baseline" not in summary([twice])
     assert summary([standing])["rra@5"] == pytest.approx(100 / 3)
     assert "rra@5" not in summary([alone])
+
+
+@pytest.mark.expensive
+def test_validation_and_its_repetition_skip_repeated_frames(tmp_path):
+    root, run = write_folder(tmp_path / "data"), tmp_path / "run"  # four frames, for six views
+    assert "no baseline" not in fit(root, run, "val.image_num=6", "iters_per_epoch=1")
+    options = "--table", "--no_check", "--metrics", "pose", "--out", tmp_path / "scores.json"
+    script("pi3/eval.py", "--checkpoint", run, "--data", root, *options)
+    table = json.loads((tmp_path / "scores.json").read_text())["table"]
+    assert "auc@5" in table and "without_baseline" not in table
 
 
 def test_summary_pools_pairs_and_pixels():
