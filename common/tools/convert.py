@@ -357,6 +357,7 @@ class Sources:
         size = self._record.stat().st_size if self._record.exists() else 0
         try:
             self._write_mark(pending | names)
+            append_lines(self._mark, sorted(names)[:1])  # fails now on a mount that cannot append
             self._save_plans()
             yield
             self._save_plans()

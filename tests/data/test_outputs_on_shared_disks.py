@@ -160,6 +160,7 @@ def test_convert_refuses_a_mount_that_cannot_append(project, monkeypatch):
     words = ["convert", project.source, project.out, *OPTIONS.get(project.system, [])]
     line = runs.script(f"{project.system}/tools/data.py", *words, code=2).splitlines()[-1]
     assert str(project.out) in line and "--vfs-cache-mode" in line
+    assert not files_in(project.out)
 
 
 @pytest.mark.parametrize("system", ["moge"])
