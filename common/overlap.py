@@ -1,8 +1,9 @@
 """Finds held-out samples that are, or once were, in the training data.
 
-A sample with the same path in both is an error. One with an image of the same content gets a
-warning, as public sets have such duplicates. Only images with equal file sizes are read. A run
-lists all images that have been in its training sets, or in those of the run it started from, in
+A new run is refused if a sample has the same path in both, or if over a tenth of its held-out
+samples have an image that is trained on. Fewer are left out of the scores, as public sets have such
+duplicates. Blank images do not count, and only images with equal file sizes are read. A run lists
+all images that have been in its training sets, or in those of the run it started from, in
 
     WORKSPACE/checkpoint/trained_on.json    {"images": [[size, checksum], ...]}
 
@@ -10,28 +11,34 @@ The list is written after each start or resume. It is not part of any
 weights file. If it cannot be read or written, the run warns and continues. eval.py also checks the
 list if it is given a workspace.
 
-Limits: remote sets are compared only by path. A user's data set class is compared only with the
-current training data. Above 20,000 files, or 1 GB of validation files, the content checks are
-skipped, and the log says so.
+Limits: remote sets are compared only by path. A user's data set class is compared only with
+the current training classes, by some of their items. Above 20,000 files, or 1 GB of validation
+files, the content checks are skipped, and the log says so.
 """
 
 import json
 import os
 import zlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import cached_property
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn, TypeVar
+
+import numpy as np
 
 from . import dist
 from .errors import caught
 from .files import storage
 from .files.disk import id_range, image_id, tell_once, write_whole
+from .files.images import read_image
 from .files.packed import packed_at
 from .scope import in_threads
 
+T = TypeVar("T")
 ImageId = tuple[int, int]  # see `image_id`
+Sample = str | tuple[str, int]  # as in `Opened.paths`; or that of a sequence, and a frame's number
+Places = set[tuple[int, int | None]]  # (a sample's position in its set, a frame's number or None)
 Image = str | Path | ImageId  # a file; for a derived copy, the stored ID of its original
 Names = Collection[str] | Collection[bytes]  # the sample names of a data set
 
@@ -40,8 +47,8 @@ class SampleFiles(NamedTuple):
     """The files of one data set. There may be millions, so they are listed only on request."""
 
     image_count: int
-    # Yields (sample as in `Opened.paths`, image). The image is None for a copy with no stored ID
-    images: Callable[[], Iterable[tuple[str, Image | None]]]
+    # The image is None for a copy with no stored ID
+    images: Callable[[], Iterable[tuple[Sample, Image | None]]]
 
 
 def size_of(image: Image) -> int | None:
@@ -122,10 +129,11 @@ def _read(copy: Path) -> dict[str, int]:
 # ------------------------------------------------------------------------------ overlap
 
 MAX_FILES = 20_000  # of a set whose images are compared by content
+MAX_SHARE = 0.1  # of held-out samples that may be trained on
 TRAINED_ON = "trained_on.json"
 HELD_OUT = "See docs/fine-tuning.md on how to hold out validation data"
 _Say = Callable[[str], None]
-_Images = list[tuple[str, Image]]  # (sample, image) pairs
+_Images = list[tuple[Sample, Image]]
 _Opened = Any  # `run_data.Opened`; importing it here would be circular
 
 
@@ -156,77 +164,108 @@ def _list_images(files: SampleFiles) -> tuple[_Images, str]:
 
 
 class HeldOut:
-    """Checks held-out samples for overlap with training data.
+    """Finds the held-out samples that are trained on. Only rank 0 reads files.
 
-    kind: the word for the samples in messages, such as "validation". All ranks create this object,
-    but only rank 0 reads files.
+    kind: the word for the samples in messages, such as "validation".
     """
 
     def __init__(self, kind: str, sets: Sequence[_Opened], say: _Say) -> None:
+        self.sets = sets
+        self.found: dict[Sample, str] = {}  # {sample: where it is trained on}
+        self._blank: set[ImageId] = set()
         self._kind = kind
-        self._sets = sets
         self._say = say
         self._paths = {path for it in sets for path in it.paths()}
-        self._reported: set[str] = set()
 
     def check_training(self, paths: Iterable[str], images: _Images, is_new: bool) -> None:
-        """Refuses held-out samples among the training `paths`, and warns of equal `images`.
-
-        is_new: false if a run has already trained with this data, which then only gets a warning.
-        """
+        """Finds the samples among the training `paths`, which a new run refuses, and `images`."""
         both = self._paths.intersection(paths)
+        self.found |= dict.fromkeys(sorted(both), "under the same name")
         if both and is_new:
-            fault = f"{len(both)} of {len(self._paths)} {self._kind} samples are also trained on"
-            option = "--val null" if self._kind == "validation" else "--val.keep off"
-            remedy = f"take them out of the training data, or pass {option}"
-            raise ValueError(f"{fault}, such as {min(both)}: {remedy}")
-        found = dict.fromkeys(both, "")
+            self.refuse()
         with _warning(f"compare the {self._kind} images with the training images", self._say):
             alike = [(sample, image) for sample, image in images if size_of(image) in self._by_size]
-            trained = {id_of(image): sample for sample, image in alike}
-            for sample, known in self._among(trained.keys()):
-                found.setdefault(sample, f" (same image as {trained[known]})")
-        self._warn(found, "trained on", HELD_OUT)
+            trained = {id_of(image): (sample, image) for sample, image in alike}
+            for sample, known in self._among(trained.keys(), trained):
+                self.found.setdefault(sample, f"as {_name(trained[known][0])}")
 
-    def check_earlier(self, ids: Iterable[ImageId], when: str) -> None:
-        """Warns about held-out samples with an image among `ids`, the earlier training images.
-
-        when: completes "were trained on ..." in the warning.
-        """
-        found = {}
+    def check_earlier(self, ids: Iterable[ImageId], where: str) -> None:
+        """Finds the samples with an image among `ids`, the earlier training images."""
         with _warning(f"compare the {self._kind} images with earlier training data", self._say):
-            found = {sample: "" for sample, _ in self._among(ids)}
-        self._warn(found, f"trained on {when}", "Hold out other samples", is_past=True)
+            for sample, _ in self._among(ids, {}):
+                self.found.setdefault(sample, where)
+
+    def has_too_many(self) -> bool:
+        return len(self.found) > MAX_SHARE * self._count()
+
+    def describe(self) -> str:
+        sample, where = next(iter(self.found.items()))
+        count = f"{len(self.found)} of {self._count()} {self._kind} samples are trained on"
+        return f"{count}, such as {_name(sample)} {where}"
+
+    def refuse(self) -> NoReturn:
+        option = "--val null" if self._kind == "validation" else "--val.keep off"
+        raise ValueError(f"{self.describe()}: hold out other samples, or pass {option}")
+
+    def places(self) -> list[Places]:
+        """Where the found samples are in each set, which is the same on every machine."""
+        frames: dict[str, list[int | None]] = {}
+        for sample in self.found:
+            path, frame = sample if isinstance(sample, tuple) else (sample, None)
+            frames.setdefault(path, []).append(frame)
+        numbered = [enumerate(it.paths() if frames else ()) for it in self.sets]
+        return [{(i, it) for i, path in paths for it in frames.get(path, ())} for paths in numbered]
+
+    def _count(self) -> int:
+        """The number of samples. If frames were found, each frame of a sequence is one."""
+        if not any(isinstance(sample, tuple) for sample in self.found):
+            return len(self._paths)
+        return sum(map(len, self._by_size.values()))
 
     @cached_property
     def _by_size(self) -> dict[int | None, _Images]:
         by_size: dict[int | None, _Images] = {}
-        for sample, image in images_of(self._sets, self._say):
+        for sample, image in images_of(self.sets, self._say):
             by_size.setdefault(size_of(image), []).append((sample, image))
         by_size.pop(None, None)
         return by_size
 
-    def _among(self, ids: Iterable[ImageId | None]) -> Iterator[tuple[str, ImageId]]:
-        """Yields (sample, ID) for each held-out image whose ID is in `ids`."""
-        wanted = set(filter(None, ids))
+    def _among(
+        self, ids: Iterable[ImageId | None], originals: dict[Any, tuple[Sample, Image]]
+    ) -> Iterator[tuple[Sample, ImageId]]:
+        """Yields (sample, ID) for each held-out image whose ID is in `ids`, unless it is blank."""
+        wanted = set(filter(None, ids)) - self._blank
+        may_be_blank = True  # those are the smallest files
         for size in sorted({size for size, _ in wanted}):
             for sample, image in self._by_size.get(size, ()):
                 known = id_of(image)
                 if known not in wanted and id_range(size, str(image)) != id_range(size):
                     known = id_of(image, middle_only=True)  # 0.13 stored this ID for all formats
-                if known in wanted:
+                if known in wanted and may_be_blank:
+                    _, original = originals.get(known, (sample, image))
+                    may_be_blank = _is_blank(original if isinstance(image, tuple) else image)
+                if known in wanted and may_be_blank:
+                    self._blank.add(known)
+                elif known in wanted:
                     yield sample, known
 
-    def _warn(self, found: dict[str, str], what: str, remedy: str, is_past: bool = False) -> None:
-        """Warns about the samples in `found`, {sample: remark}, that were not reported before."""
-        new = found.keys() - self._reported
-        if not new:
-            return
-        self._reported |= new
-        verb = "were" if is_past else "are"
-        count = f"{len(new)} of {len(self._paths)} {self._kind} samples {verb} {what}"
-        example = f"such as {min(new)}{found[min(new)]}"
-        self._say(f"WARNING: {count}, {example}, so the metrics are too optimistic. {remedy}")
+
+def _is_blank(image: Image) -> bool:
+    """Whether an image has one colour, like the black frame with which many recordings begin."""
+    with suppress(OSError, ValueError):
+        return not isinstance(image, tuple) and not np.ptp(read_image(image), axis=(0, 1)).any()
+    return False
+
+
+def _name(sample: Sample) -> str:
+    return sample if isinstance(sample, str) else f"frame {sample[1]} of {sample[0]}"
+
+
+def kept(samples: Sequence[T], places: Places) -> Sequence[T]:
+    """Returns a set's samples without those at `places`."""
+    if not places:
+        return samples
+    return [sample for place, sample in enumerate(samples) if (place, None) not in places]
 
 
 def read_trained(weights: str | Path | None, say: _Say) -> set[ImageId]:
@@ -252,19 +291,29 @@ def write_trained(folder: Path, earlier: set[ImageId], images: _Images, say: _Sa
             write_whole(folder / TRAINED_ON, [json.dumps({"images": sorted(ids)}).encode()])
 
 
-def warn_if_trained(weights: str | Path | None, sets: Callable[[], Sequence[_Opened]]) -> None:
-    """For eval.py: warns about evaluation samples in the training data of the run of `weights`.
+def find_trained(
+    weights: str | Path | None, sets: Callable[[], Sequence[_Opened]], is_benchmark: bool
+) -> tuple[dict[int, Places], dict[str, Any]]:
+    """For eval.py: finds the samples that the run of `weights` has trained on. All ranks call this.
 
-    sets(): returns the evaluation sets. It is called only if the weights' run has a list of its
-    training images. All ranks must call this function.
+    Returns {a set's position: what to leave out of it}, and the entry for the JSON file. As in a
+    validation, up to a tenth are left out. More are taken to be meant, and a benchmark keeps all.
+    sets(): returns the evaluation sets. It is called only if that run has a list of its images.
     """
     ids = read_trained(weights, print) if dist.is_main() else set()
     if not dist.gather(bool(ids))[0]:
-        return
+        return {}, {}
+    found = {}, {}
     with _warning("compare the evaluation samples with the training data", print):
         held_out = HeldOut("evaluation", sets(), print)
-        if dist.is_main():
-            held_out.check_earlier(ids, f"in {weights}")
+        held_out.check_earlier(ids, f"in {weights}")
+        if held_out.found:
+            is_kept = is_benchmark or held_out.has_too_many()
+            effect = "the scores are too optimistic" if is_kept else "they are left out"
+            print(f"WARNING: {held_out.describe()}: {effect}")
+            about = {"trained_on": {"samples": len(held_out.found), "left_out": not is_kept}}
+            found = {} if is_kept else dict(enumerate(held_out.places())), about
+    return dist.gather(found)[0]
 
 
 def _find_list(weights: str | Path | None) -> Path | None:

@@ -25,7 +25,7 @@ import yaml
 from torch import nn
 
 from . import hub
-from .config import read_yaml
+from .config import plain, read_yaml
 from .files.disk import decode_text, replacing, tell_once
 from .options import INCLUDED
 from .origins import COPY, NEW, WIDENED, origins_of
@@ -276,7 +276,7 @@ def save_loaded(model: nn.Module, path: str | Path, locate: _Locate) -> None:
         save_safetensors(weights, path, {key: json.dumps(value) for key, value in about.items()})
         return
     with replacing(Path(path)) as new:
-        torch.save({"model": weights} | about, new)
+        torch.save({"model": weights} | plain(about), new)
 
 
 def loaded(model: Any) -> Any:

@@ -23,7 +23,7 @@ from . import config, dist, overlap, system
 from .data import blank_warning, with_blanks
 from .items import Form, Loose, visit
 from .log import Logger
-from .overlap import Image, Names, SampleFiles
+from .overlap import Image, Names, Places, Sample, SampleFiles
 from .replay import Open, with_named_replay
 from .user_data import OverlapCheck, RepeatCheck, UserSet
 
@@ -200,7 +200,8 @@ class RunData:
         self.reference: Any = None
         self._repeats: list[RepeatCheck] = []  # for the user classes in the training data
         self._overlap: OverlapCheck | None = None
-        self._held_out: list[overlap.HeldOut] = []
+        self._held_out: dict[str, overlap.HeldOut] = {}  # by attribute; {} if overlap is meant
+        self._is_new = True
         self._say: Callable[[str], None] = print
 
     def train_on(
@@ -239,12 +240,15 @@ class RunData:
         sets_of: Callable[[Any], list[Opened]],
         reference_scenes: tuple[str, str, Open],
         is_scored: bool = True,
+        without: Callable[[Any, list[Places]], Any] = lambda data, places: data,
     ) -> None:
         """Adds the validation data.
 
         sets_of: lists the individual sets in `held_out` or in the reference data.
+        without: returns either of them without some samples of each set; empty if none is left.
         """
         self.held_out = held_out
+        self._without = without
         self._scored_sets_of = sets_of
         self._reference_scenes = Scenes(*reference_scenes)
         if not held_out:
@@ -292,11 +296,11 @@ class RunData:
             return {}
         return {it.option: it.names() for it in self.opened}
 
-    def describe(self, log: Logger, is_new: bool = True) -> None:
+    def describe(self, log: Logger, is_new: bool = True, may_overlap: bool = False) -> None:
         """Logs each training set's fraction of the samples, and the extra keys of each user class.
 
-        Raises ValueError if held-out samples are in the training data, except with `overfit`.
-        is_new: false if a run resumes with the data that it had, for which that is only a warning.
+        Raises ValueError if held-out samples are in the training data, except with `overfit` or
+        `may_overlap`. is_new: false if a run resumes with its data. It then leaves them out.
         """
         parts = [it.part for it in self.opened if it.role == "train" and it.part]
         for line in describe_shares(parts, self.cfg.data.replay if self._replay_scenes else 0):
@@ -309,35 +313,49 @@ class RunData:
         for it in self.validated:
             log.text(self._describe_scored(it))
         self._say = log.text
-        for role, kind in (("val", "validation"), ("keep", "reference")):
+        self._is_new = is_new
+        roles = {"held_out": ("val", "validation"), "reference": ("keep", "reference")}
+        for name, (role, kind) in roles.items() if not (self.cfg.overfit or may_overlap) else ():
             if sets := [it for it in self.opened if it.role == role]:
-                self._held_out.append(overlap.HeldOut(kind, sets, log.text))
-        if not self.cfg.overfit:
-            dist.first(lambda: self._check_overlap(is_new))
+                self._held_out[name] = overlap.HeldOut(kind, sets, log.text)
+        dist.first(self._check_overlap)
 
-    def _check_overlap(self, is_new: bool) -> None:
-        for held_out in self._held_out:
+    def _check_overlap(self) -> None:
+        for held_out in self._held_out.values():
             paths = (path for it in self.trained for path in it.paths())
-            held_out.check_training(paths, self._training_images, is_new)
+            held_out.check_training(paths, self._training_images, self._is_new)
 
     @cached_property
-    def _training_images(self) -> list[tuple[str, Image]]:
+    def _training_images(self) -> list[tuple[Sample, Image]]:
         return overlap.images_of(self.trained, self._say)
 
     def track_training(self, start: str | Path | None, folder: Path) -> Callable[[], None]:
-        """Warns about held-out samples that were trained on before a resume, or in a parent run.
+        """Leaves out or refuses the held-out samples that this run or its parent has trained on.
 
         start: the checkpoints or weights that the run starts from. folder: its own checkpoints.
         Returns a function that adds today's training images to the list there.
         """
+        earlier = overlap.read_trained(start, self._say) if dist.is_main() else set()
+        where = "before this resume" if start == folder else f"in {start}"
+        for name, held_out in self._held_out.items():
+            dist.first(partial(self._judge, held_out, earlier, where))
+            places = dist.gather(held_out.places())[0]
+            if any(places):
+                setattr(self, name, self._without(getattr(self, name), places) or ())
         if not dist.is_main():
             return lambda: None
-        earlier = overlap.read_trained(start, self._say)
-        for held_out in [] if self.cfg.overfit else self._held_out:
-            held_out.check_earlier(
-                earlier, "before this resume" if start == folder else f"in {start}"
-            )
         return partial(overlap.write_trained, folder, earlier, self._training_images, self._say)
+
+    def _judge(self, held_out: overlap.HeldOut, earlier: set[overlap.ImageId], where: str) -> None:
+        held_out.check_earlier(earlier, where)
+        for it in held_out.sets:
+            if self._overlap and it.user_set and (found := self._overlap.found[it.user_set.path]):
+                paths = zip(it.names(), it.paths(), strict=True)
+                held_out.found |= {path: found[name] for name, path in paths if name in found}
+        if self._is_new and held_out.has_too_many():
+            held_out.refuse()
+        if held_out.found:
+            self._say(f"WARNING: {held_out.describe()}: they are left out of the scores")
 
     def _describe_scored(self, opened: Opened) -> str:
         root = config.find(self.cfg, opened.option)

@@ -25,7 +25,7 @@ import hashlib
 import mmap
 import os
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from inspect import isclass, isfunction, signature
@@ -319,7 +319,7 @@ def _values_of(raw: Any) -> Any:
 
 _IMAGES = ("image", "left_image", "video", "color")
 _HELD_OUT_ITEMS = 256  # maximum validation items per class to look for in the training data
-_TRAINED_ITEMS = 32  # maximum training items per class to check before the first step
+_TRAINED_ITEMS = 256  # maximum training items per class to check before the first step
 _FRAMES = 8  # frames to read per sequence
 _SECONDS = 5  # time limit for reading the items of one class
 _SEED_IT = "so held-out items may leak into training: sort its file list and seed its split"
@@ -407,15 +407,17 @@ def _path_of(item: Item) -> str:
 
 
 class OverlapCheck:
-    """Warns if a validation sample of one user class is also a training sample of another.
+    """Finds validation samples of one user class that are also training samples of another.
 
+    Those that it finds at once are in `found`. Of one that turns up in the training, it warns.
     Samples match if they have the same image or `path`. If one class provides both splits,
     `overlap.HeldOut` compares the indices instead.
     """
 
     def __init__(self, trained: Sequence[Used], validated: Sequence[Used], log: Logger) -> None:
         self._warning = _Warning(log)
-        self._held_out: dict[tuple[str, str], tuple[str, str]] = {}  # {mark: its class and item}
+        self.found: dict[str, dict[Any, str]] = defaultdict(dict)  # {class: {name: its twin}}
+        self._held_out: dict[tuple[str, str], tuple[str, Any, str]] = {}  # (class, name, place)
         classes = {source.path: source for source, _ in trained}
         for source, names in validated:
             if classes.keys() - {source.path}:
@@ -427,15 +429,17 @@ class OverlapCheck:
             for mark in bare:
                 del self._held_out[mark]
         for source, names in trained if self._held_out else ():
-            for item in _some_items(source, names, _TRAINED_ITEMS):
-                self.check(item)
+            for _, item in _some_items(source, names, _TRAINED_ITEMS):
+                for mark in self._matches(item):
+                    validated_class, name, _ = self._held_out.pop(mark)
+                    self.found[validated_class][name] = f"as {item.where}"
 
     def _remember(self, source: UserSet, names: Names) -> None:
         found = {}
         counts = Counter()
-        for item in _some_items(source, names, _HELD_OUT_ITEMS):
+        for name, item in _some_items(source, names, _HELD_OUT_ITEMS):
             for mark in _marks_of(item):
-                found[mark] = source.path, item.path
+                found[mark] = source.path, name, item.path
                 counts[mark] += 1
         for mark, place in found.items():
             # A path that several items share, such as an archive's, does not identify an item
@@ -446,19 +450,22 @@ class OverlapCheck:
         """Warns if `item` matches a validation item. Call this for every training item."""
         if not self._held_out or self._warning.is_given:
             return
-        for mark in filter(self._held_out.__contains__, _marks_of(item)):
-            source, where = self._held_out[mark]
-            if source != item.source:
-                example = f"{where} has the same {mark[0]} as {item.where}"
-                self._warning.give(f"validation samples are trained on: {example}. {HELD_OUT}")
+        for mark in self._matches(item):
+            _, _, where = self._held_out[mark]
+            example = f"{where} has the same {mark[0]} as {item.where}"
+            self._warning.give(f"validation samples are trained on: {example}. {HELD_OUT}")
+
+    def _matches(self, item: Item) -> list[tuple[str, str]]:
+        known = filter(self._held_out.__contains__, _marks_of(item))
+        return [mark for mark in known if self._held_out[mark][0] != item.source]
 
 
-def _some_items(source: UserSet, names: Names, count: int) -> Iterator[Item]:
+def _some_items(source: UserSet, names: Names, count: int) -> Iterator[tuple[Any, Item]]:
     deadline = time.monotonic() + _SECONDS
     for name in islice(names, 0, None, max(1, -(-len(names) // count))):
         index = name.split()[0]
         if index.isdigit():
-            yield from source.peek(int(index), _FRAMES)
+            yield from ((name, item) for item in source.peek(int(index), _FRAMES))
         if time.monotonic() > deadline:
             return
 

@@ -4,7 +4,7 @@ They are either a TAP-Vid data set or whole clips in a training format: a folder
 sequences, or a user's class FILE.py:NAME.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import chain
@@ -17,7 +17,7 @@ from common import dist
 from common.errors import caught
 from common.files import storage
 from common.files.disk import tell_once
-from common.overlap import Image, SampleFiles
+from common.overlap import Image, Places, SampleFiles
 from common.run_data import Opened, RunData
 from common.user_data import is_class
 
@@ -36,6 +36,7 @@ class _OpenRoot(str):
     """
 
     clips: KubricDataset | None
+    left_out: Collection[str] = ()  # names of videos that are trained on
 
 
 def open_held_out(cfg: Any, root: str | None = None) -> str | None:
@@ -59,8 +60,18 @@ def with_held_out(sets: RunData, held_out: str | None) -> RunData:
         return open_held_out(sets.cfg, root_of(folder, generated))
 
     sets_of = lambda root: [opened_videos(root, sets.cfg.val.dataset)]
-    sets.hold_out(held_out, sets_of, (system, options, open_reference))
+    without = lambda root, places: without_videos(root, sets.cfg.val.dataset, *places)
+    sets.hold_out(held_out, sets_of, (system, options, open_reference), without=without)
     return sets
+
+
+def without_videos(root: str, dataset: str, places: Places) -> str | None:
+    """Returns `root`, which leaves out the videos at `places`; None if those are all."""
+    opened = _OpenRoot(root)
+    opened.clips = open_clips(root, dataset)
+    names = video_names(opened, dataset)
+    opened.left_out = {names[place] for place, _ in places}
+    return opened if len(opened.left_out) < len(names) else None
 
 
 def opened_videos(root: str, dataset: str, option: str = "val.root") -> Opened:

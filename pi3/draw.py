@@ -7,7 +7,7 @@ import numpy as np
 from torch import Tensor
 
 from common.draw import BLACK, Scale, at_height, captioned, colorize, contact_sheet, side_by_side
-from common.draw import stacked, text_width, with_captions, with_title, write
+from common.draw import stacked, text_width, with_captions, with_scale, with_title, write
 
 from .nets.geometry import transform
 from .sampling import BATCH_KEYS
@@ -45,14 +45,23 @@ def depth_limits(depth: np.ndarray) -> tuple[float, float]:
     return tuple(np.percentile(known, (2, 98))) if known.size else (1.0, np.e)
 
 
-def both_depths(truth: np.ndarray, depth: np.ndarray) -> list[np.ndarray]:
-    """Pictures of true depth (N, H, W), then of predicted depth, brought to its median."""
-    return depth_pictures(np.concatenate([truth, _scaled_to(truth, depth)]))
+def both_depths(truth: np.ndarray, depth: np.ndarray, height: int = 0) -> list[np.ndarray]:
+    """Pictures of true depth (N, H, W), then of predicted depth, brought to its median.
+
+    height: draw them at this height, and give the first of each a scale in its own unit.
+    """
+    factor = _factor_to(truth, depth)
+    both = np.concatenate([truth, depth * factor])
+    pictures = depth_pictures(both)
+    for place, unit in ((0, 1.0), (len(truth), factor)) if height else ():
+        near, far = (f"{limit / unit:.3g}" for limit in depth_limits(both))
+        pictures[place] = with_scale(pictures[place], far, near, height)
+    return pictures
 
 
-def _scaled_to(truth: np.ndarray, depth: np.ndarray) -> np.ndarray:
+def _factor_to(truth: np.ndarray, depth: np.ndarray) -> float:
     both = (truth > 0) & (depth > 0)
-    return depth * (np.median(truth[both]) / np.median(depth[both])) if both.any() else depth
+    return np.median(truth[both]) / np.median(depth[both]) if both.any() else 1.0
 
 
 def held_out_row(
@@ -62,13 +71,12 @@ def held_out_row(
     validation.py's `truth_of`. frames: the numbers of the views.
     """
     count = min(len(frames), 4)
-    true = truth["depth"]
-    depth = _scaled_to(true, out["local_points"][..., 2])[:count]
-    true = true[:count]
-    maps = depth_pictures(np.concatenate([true, depth]))
-    errors = np.abs(depth - true) / np.where(true > 0, true, np.nan)
-
     height = ROW_HEIGHT // 2 - 2
+    true = truth["depth"][:count]
+    depth = out["local_points"][:count, ..., 2]
+    maps = both_depths(true, depth, height)
+    errors = np.abs(depth * _factor_to(true, depth) - true) / np.where(true > 0, true, np.nan)
+
     views = zip(truth["images"][:count], frames, strict=False)
     labelled = [label(at_height(image, height), f"frame {frame}") for image, frame in views]
     true_maps = maps[:count]
@@ -203,7 +211,8 @@ def draw_batch(batch: dict, out: dict[str, Tensor]) -> np.ndarray:
     """
     images = batch["images"][0, :6].numpy()
     depth = out["local_points"][0, :6, ..., 2].detach().cpu().numpy()
-    maps = both_depths(batch["depth"][0, :6].numpy(), depth)
+    height = max(160, images.shape[1])
+    maps = both_depths(batch["depth"][0, :6].numpy(), depth, height)
     count = len(images)
     shown = {"image": images, "true depth": maps[:count], "depth": maps[count:]}
     for name, value in batch.items():
@@ -215,7 +224,7 @@ def draw_batch(batch: dict, out: dict[str, Tensor]) -> np.ndarray:
             shown[name] = [colorize(view, *limits) for view in labels]
     rows = []
     for name, row in shown.items():
-        sheet = contact_sheet([*row], columns=count, height=max(160, images.shape[1]))
+        sheet = contact_sheet([*row], columns=count, height=height)
         rows.append(with_captions(sheet, [f"{name}\nview {view}" for view in range(count)]))
     return with_title(np.concatenate(rows), batch.get("path", [""])[0])
 

@@ -258,7 +258,7 @@ def _depth_of(values: Item, has_depth: bool) -> np.ndarray:
         depth = values.array("depth", ("H", "W"), dtype)
     if "mask" in values:
         depth[~values.array("mask", ("H", "W"), bool)] = 0
-    valid = values.shared("valid_mask", ("H", "W"))
+    valid = values.valid("depth", ("H", "W"))
     if valid is not None:
         depth[~valid] = 0
     return depth

@@ -7,7 +7,7 @@ from pathlib import Path
 import cv2
 import numpy as np
 
-from common.draw import Scale, captioned, colorize
+from common.draw import Scale, captioned, colorize, with_scale
 from common.files.images import write_image
 
 ERROR_LIMIT = "4 px"  # what red stands for in `draw_error`
@@ -22,6 +22,13 @@ def draw_disparity(disparity: np.ndarray, like: np.ndarray | None = None) -> np.
     """(H, W) -> (H, W, 3) uint8: far is blue, near red, none (0) black; colours as of `like`."""
     limits = disparity_limits(disparity if like is None else like)
     return colorize(np.where(disparity > 0, disparity, np.nan), *limits)
+
+
+def both_disparities(truth: np.ndarray, found: np.ndarray) -> list[np.ndarray]:
+    """The true and the predicted disparity for a sheet's row, with the scale of their colours."""
+    low, high = disparity_limits(truth)
+    pictures = draw_disparity(truth), draw_disparity(found, like=truth)
+    return [with_scale(picture, f"{low:.3g}", f"{high:.3g} px", 160) for picture in pictures]
 
 
 def disparity_limits(disparity: np.ndarray) -> tuple[float, float]:
@@ -107,4 +114,4 @@ def write_sample(
     info = {"name": sample["name"], "position": sample["position"]}
     (true_folder / "info.json").write_text(json.dumps(info), encoding="utf-8")
     write_image(result / "pred_disparity_vis.png", drawn_found)
-    return [left, right, drawn, drawn_found, draw_error(found, truth, mask)]
+    return [left, right, *both_disparities(truth, found), draw_error(found, truth, mask)]

@@ -117,6 +117,8 @@ def score(
     first, videos = held_out.rank_share(root, dataset, query_mode, limit, channels)
     total = (limit or count_videos(root, dataset)) // dist.world_size()
     for name, sample in progress_bar(videos, "evaluate", total, unit="video", disable=not bar):
+        if name in getattr(root, "left_out", ()):
+            continue
         watch.at(len(rows), f"evaluate {name}")
         start = time.perf_counter()
         points, visible = track(sample["video"], sample["queries"][:, [0, 2, 1]])

@@ -4,7 +4,7 @@ import math
 import sys
 import time
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Iterable, Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -18,11 +18,11 @@ from tqdm import tqdm
 
 from common import config, data, dist, replay, watch
 from common.bars import progress_bar
-from common.draw import chosen
+from common.draw import Sheet, chosen
 from common.errors import NOT_FINITE, caught
 from common.files import storage
 from common.log import skipping_plot
-from common.overlap import SampleFiles
+from common.overlap import Places, SampleFiles, kept
 from common.run_data import Opened, RunData
 from common.scores import Measure, Result, mean_over_sets
 
@@ -137,8 +137,15 @@ def open_held_out(cfg: config.Config, check: bool) -> list[dict]:
 
 def with_held_out(sets: RunData, held_out: list[dict]) -> RunData:
     """Add the images to score to the record of a run's data."""
-    sets.hold_out(held_out, _scored_sets, reference_source())
+    sets.hold_out(held_out, _scored_sets, reference_source(), without=without_images)
     return sets
+
+
+def without_images(entries: list[dict], places: Iterable[Places]) -> list[dict]:
+    """The sets that are left without the images at these places of each."""
+    parts = zip(entries, places, strict=True)
+    entries = [entry | {"images": kept(entry["images"], left_out)} for entry, left_out in parts]
+    return [entry for entry in entries if entry["images"]]
 
 
 def _scored_sets(entries: list[dict]) -> list[Opened]:
@@ -330,7 +337,7 @@ def validate(
     def draw(about: dict, sample: dict, predictions: dict) -> None:
         if about["set"] == sets[0]["name"] and about["image"] in places:
             with skipping_plot():
-                row = held_out_row(sample, predictions["model"])
+                row = held_out_row(sample, predictions["model"], Sheet.height)
                 pictures[places[about["image"]]] = [row[i] for i in (0, 1, 2, 4)]
 
     for entry in sets:

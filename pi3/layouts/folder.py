@@ -176,9 +176,8 @@ class RGBDFolder(sampling.Reader):
         depth_file = folder / depth_name if depth_name else None
         camera = self.camera_of(item, number)
         scale = self.depth_scale
-        if (
-            depth_file and (scale or camera.depth_scale or 1) < 1
-        ):  # metres per unit, unless the depth is floats
+        is_doubtful = scale < 1 if scale else (camera.depth_scale or 2) <= 1
+        if depth_file and is_doubtful:  # perhaps a unit's length, unless the depth is floats
             check_unit(folder, [depth_file], camera, scale)
         photo = folder / image_name
         image, depth, K, _ = read_rgbd(photo, depth_file, camera, scale, self.in_metres(item))

@@ -49,7 +49,7 @@ def open_sets(workspace: Workspace) -> RunData:
             log.text(f"WARNING: {reader.left_out}")
     sets = data_of_run(dataset, held_out, cfg)
     sets.count = sum(map(len, dataset.readers))  # sequences
-    sets.describe(log, workspace.has_new_data and not cfg.val.on_training)
+    sets.describe(log, workspace.has_new_data, may_overlap=cfg.val.on_training)
     sets.prepare_classes(log)
     return sets
 

@@ -21,7 +21,7 @@ from common.user_data import is_class
 from common.verdict import note_left_out
 
 from ..dataset import StereoSet, limit_of
-from ..draw import draw_disparity, draw_error
+from ..draw import both_disparities, draw_error
 from ..inference.network import Method
 from ..layouts import Pair
 from ..metrics import metrics, summary
@@ -120,9 +120,8 @@ def validate(
         if pair.left not in rows:
             return
         with skipping_plot():
-            found = draw_disparity(disparity, like=truth)
             error = draw_error(disparity, truth, truth > 0)
-            pictures[rows[pair.left]] = [left, draw_disparity(truth), found, error]
+            pictures[rows[pair.left]] = [left, *both_disparities(truth, disparity), error]
             names[rows[pair.left]] = shown_name(pair)
 
     for source in sets:

@@ -11,6 +11,7 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
+import torch
 from PIL import Image
 from repetitions import one_of
 from runs import ROOT, script
@@ -24,6 +25,7 @@ from common.run_data import Opened
 from common.tools import commands
 from lbm import dataset as lbm_dataset
 from lbm.held_out import opened_videos
+from pi3.dataset import scored_views
 
 # The training set within the tiny data; options that validate on it in {copy}; those of eval.py
 SETS = {
@@ -60,12 +62,55 @@ def test_a_copy_of_the_training_data_is_recognised(name, tmp_path, tmp_path_fact
     inner, options, eval_options = SETS[name]
     copy = shutil.copytree(data / inner, tmp_path / "copy")
     options = {key: str(value).format(copy=copy) for key, value in options.items()}
-    (line,) = warnings_in(train(name, data, tmp_path / "run", SYSTEMS[name].validate, options))
-    assert "validation samples" in line and f"same image as {data}" in line
+    with pytest.raises(ValueError, match=f"validation samples are trained on.* as .*{data}"):
+        train(name, data, tmp_path / "run", SYSTEMS[name].validate, options)
 
+    train(name, data, tmp_path / "run")
     words = ["--checkpoint", tmp_path / "run", "--data", copy, "--limit", 1, "--no_check"]
+    words += ["--out", tmp_path / "scores.json"]
     (line,) = warnings_in(script(f"{name}/eval.py", *words, *eval_options.split()))
     assert "evaluation samples" in line and str(tmp_path / "run") in line
+    counted = json.loads((tmp_path / "scores.json").read_text())["trained_on"]
+    assert counted["samples"] > 0 and not counted["left_out"]
+
+
+@pytest.mark.expensive
+@pytest.mark.parametrize("name", one_of(NAMES, "pi3", "stereo"))
+def test_a_few_copies_are_left_out(name, tmp_path, tmp_path_factory, monkeypatch):
+    """All of the held-out set but its first sample, or in pi3 its first frame, counts as new."""
+    data = tiny_data(tmp_path_factory, name)
+    inner, options, eval_options = SETS[name]
+    copy = shutil.copytree(data / inner, tmp_path / "copy")
+    options = {key: str(value).format(copy=copy) for key, value in options.items()}
+    among = overlap.HeldOut._among
+
+    def only_first(self, *words):
+        first, _ = overlap.images_of(self.sets, print)[0]
+        return (found for found in among(self, *words) if found[0] == first)
+
+    monkeypatch.setattr(overlap.HeldOut, "_among", only_first)
+    monkeypatch.setattr(overlap, "MAX_SHARE", 0.5)
+    limits = {"lbm": "val.videos", "stereo": "val.pairs", "moge": "val.images"}
+    options |= {limits[name]: 99} if name in limits else {}
+    options |= {"val.objects": 2} if name == "mvdiff" else {}
+    output = train(name, data, tmp_path / "run", SYSTEMS[name].validate, options)
+    (line,) = warnings_in(output)
+    total = int(re.match(r"WARNING: 1 of (\d+) validation .* left out", line)[1])
+    count = json.loads((tmp_path / "run/progress.json").read_text())["count"]["own"]
+    assert count > 0 if name == "pi3" else count == total - 1
+
+    words = ["--checkpoint", tmp_path / "run", "--data", copy, "--no_check"]
+    script(f"{name}/eval.py", *words, "--out", tmp_path / "scores.json", *eval_options.split())
+    scores = json.loads((tmp_path / "scores.json").read_text())
+    assert scores["trained_on"] == {"samples": 1, "left_out": True}
+
+
+def test_pi3_scores_a_sample_without_its_trained_views():
+    images = torch.arange(3)[None, :, None]
+    batch = {"sequence": ["a"], "frames": [[4, 7, 9]], "images": images, "flag": torch.ones(1)}
+    scored = scored_views(batch, {("a", 7), ("b", 4)})
+    assert scored["frames"] == [[4, 9]] and scored["images"].flatten().tolist() == [0, 2]
+    assert not scored_views(batch, {("a", 7), ("a", 4)}) and not scored_views(batch, {("a", None)})
 
 
 @pytest.mark.expensive
@@ -80,12 +125,14 @@ def test_earlier_training_data_is_remembered(tmp_path, tmp_path_factory):
     (data / moved).rename(data / "renamed")
     (data / ".train.txt").write_text("\n".join(others))
     (data / ".val.txt").write_text((data / ".val.txt").read_text() + "renamed\n")
-    grandchild = tmp_path / "week2/checkpoint/best.pt"
-    later = {"week1": {"max_steps": 2}, "week2": {"init": tmp_path / "week1"}}
-    for week, options in (later | {"week3": {"init": grandchild}}).items():
-        (line,) = warnings_in(run(week, **options))
-        assert "1 of 2 validation" in line and f"{data}/renamed," in line
-        assert str(options.get("init", "resume")) in line
+    grandchild = tmp_path / "week2/checkpoint/00000001.pt"
+    (line,) = warnings_in(run("week1", max_steps=2))  # a resume goes on without it
+    assert "1 of 2 validation" in line and f"{data}/renamed before this resume" in line
+    with pytest.raises(ValueError, match=f"1 of 2 .*renamed in {tmp_path}/week1"):
+        run("week2", init=tmp_path / "week1")
+    train("moge", data, tmp_path / "week2", index, {"init": tmp_path / "week1"})
+    with pytest.raises(ValueError, match=f"1 of 2 .*renamed in {grandchild}"):
+        run("week3", init=grandchild)
 
     assert not warnings_in(run("week1", checkpoint="none", seed=1))
     count = lambda run: len(overlap.read_trained(tmp_path / run, print))
@@ -104,8 +151,8 @@ def test_reference_samples_are_compared_with_the_replay(tmp_path, tmp_path_facto
     copy = shutil.copytree(other, tmp_path / "copy")
     (copy / ".val.txt").unlink(missing_ok=True)
     options = {"data.replay": 0.5, "data.replay_from": other, "val.keep": copy, "val.first": "true"}
-    output = train("moge", data, tmp_path / "run", SYSTEMS["moge"].validate, options)
-    assert any("2 of 2 reference" in line for line in warnings_in(output))
+    with pytest.raises(ValueError, match=r"2 of 2 reference .* --val\.keep off"):
+        train("moge", data, tmp_path / "run", SYSTEMS["moge"].validate, options)
 
 
 # ------------------------------------------------------------------------------ the check alone
@@ -130,7 +177,19 @@ def check(held_out, trained):
     images = overlap.images_of([trained], lines.append)
     checked = overlap.HeldOut("validation", [held_out], lines.append)
     checked.check_training(trained.paths(), images, is_new=False)  # a new run refuses equal paths
-    return lines
+    return [*lines, f"WARNING: {checked.describe()}"] if checked.found else lines
+
+
+@pytest.mark.parametrize("copies, is_refused", [(2, False), (3, True)])
+def test_over_a_tenth_is_too_many_and_blank_images_do_not_count(tmp_path, copies, is_refused):
+    Image.new("RGB", (8, 8)).save(tmp_path / "black.png")
+    black = (tmp_path / "black.png").read_bytes()
+    contents = [black, *(bytes([number]) * 999 for number in range(19))]
+    trained = files_in(tmp_path / "train", contents[: 1 + copies])
+    checked = overlap.HeldOut("validation", [files_in(tmp_path / "val", contents)], print)
+    checked.check_training([], overlap.images_of([trained], print), is_new=True)
+    assert checked.has_too_many() == is_refused
+    assert checked.places() == [{(place, None) for place in range(1, 1 + copies)}]
 
 
 def test_only_images_of_equal_size_are_read(tmp_path, monkeypatch):
@@ -173,20 +232,20 @@ def test_lbm_compares_all_validation_videos_with_the_clips(tmp_path):
     (clips,) = lbm_dataset._sets_of(SimpleNamespace(names=["video49_0012"]))
     held_out = overlap.HeldOut("validation", [opened_videos(str(path), "davis")], lines.append)
     held_out.check_training(clips.paths(), [], is_new=False)
-    assert "1 of 50 " in lines[-1] and "video49" in lines[-1]
+    assert "1 of 50 " in held_out.describe() and "video49" in held_out.describe()
 
 
 def test_a_run_of_0_13_still_knows_its_uncompressed_images(tmp_path):
     """That version stored the checksum of the middle 16 KB."""
     for number in range(2):
-        Image.new("RGB", (200, 200), number).save(tmp_path / f"{number}.bmp")
+        Image.effect_noise((200, 200), 9).convert("RGB").save(tmp_path / f"{number}.bmp")
     content = (tmp_path / "1.bmp").read_bytes()
     stored = len(content), zlib.crc32(content[len(content) // 2 - 8192 :][:16384])
     files = SampleFiles(2, lambda: [(name, tmp_path / f"{name}.bmp") for name in "01"])
-    lines = []
     val = Opened("--data", None, list, lambda: "01", files=files)
-    overlap.HeldOut("evaluation", [val], lines.append).check_earlier([stored], "before")
-    assert re.search("1 of 2 .* before.* 1,", "".join(lines))
+    held_out = overlap.HeldOut("evaluation", [val], print)
+    held_out.check_earlier([stored], "before")
+    assert held_out.found == {"1": "before"}
 
 
 def test_a_list_that_cannot_be_read_or_written_is_a_warning(tmp_path):

@@ -299,12 +299,32 @@ def test_items_that_differ_between_ranks_are_reported(write, tmp_path, tmp_path_
         ("frame(i, path='a/b.h5')", "frame(98, path='a/b.h5'), frame(99, path='a/b.h5')", False),
     ],
 )
-def test_validation_items_in_another_class(write, tmp_path, capsys, train, val, overlaps):
+def test_validation_items_in_another_class(
+    write, tmp_path, capsys, monkeypatch, train, val, overlaps
+):
+    monkeypatch.setattr("common.user_data._TRAINED_ITEMS", 32)
     file = write(f"Train = Items(lambda i: {train}, 64)\nVal = [{val}]")
     read = reader_of(tmp_path, file + "Train", file + "Val")
     for position in [*range(64), 64 + 41]:  # the item in question comes twice
         read(position)
     assert capsys.readouterr().out.count("are trained on") == overlaps
+
+
+@pytest.mark.expensive
+def test_a_class_of_copies_is_refused_and_a_few_are_left_out(write, tmp_path, tmp_path_factory):
+    file = write("Train = Items(frame, 30)\nFew = [frame(i) for i in range(29, 40)]\nAll = Few[:1]")
+    system = SYSTEMS["moge"]
+    options = {"data.datasets.0.path": file + "Train", "max_steps": 1, "data.check": "false"}
+    options |= {"workers": 0, "val.images": 99, "val.drawn": 0}
+    data = tiny_data(tmp_path_factory, "moge")
+
+    def train(name: str) -> str:
+        val = {"val.datasets": f"[{{path: '{file}{name}', width: 56, height: 42}}]"}
+        return script(*system.words(data, tmp_path / name, system.validate, options, val))
+
+    with pytest.raises(ValueError, match=r"1 of 1 validation .*Train\[29\]"):
+        train("All")
+    assert "10 validation images" in train("Few")
 
 
 # ------------------------------------------------------------------------------ sequences

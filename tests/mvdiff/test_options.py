@@ -19,7 +19,7 @@ def test_every_alias_means_an_option():
     configs = ROOT / "mvdiff" / "configs"
     options = flatten(read(configs / "default.yaml"))
     for name, key in flatten(read(configs / "aliases.yaml")).items():
-        key = key and key.removesuffix("?")
+        key = key.removesuffix("?") if isinstance(key, str) else None
         known = key is None or key in options or key.rpartition(".")[0] in options
         assert known and name not in options, name
 

@@ -1,0 +1,55 @@
+"""Weights from a user's own loop open as those of a run do."""
+
+from importlib import import_module
+
+import pytest
+import torch
+from repetitions import one_of
+from runs import difference, script
+from systems import NAMES, SYSTEMS, tiny_data
+
+from common.provenance import of_weights
+
+
+def network_of(model):
+    return getattr(model, "unet", model)
+
+
+def changed(name: str):
+    model = import_module(f"{name}.weights").load_model("small")
+    with torch.no_grad():
+        for weight in network_of(model).parameters():
+            weight.mul_(1.01)
+    return model
+
+
+@pytest.mark.parametrize("file", ["mine.pt", "mine.safetensors"])
+@pytest.mark.parametrize("name", NAMES)
+def test_a_saved_model_loads_with_its_settings_and_its_origin(name, file, tmp_path):
+    weights = import_module(f"{name}.weights")
+    model = changed(name)
+    path = tmp_path / ("mine" if name == "mvdiff" else file)
+    is_wrapped = file.endswith(".pt")
+    weights.save_model(torch.nn.DataParallel(network_of(model)) if is_wrapped else model, path)
+    before, after = map(network_of, (model, weights.load_model(path)))
+    assert not difference(before.state_dict(), after.state_dict())
+    for key in ("inference_settings", "resolution", "num_tokens_range"):
+        assert getattr(after, key, None) == getattr(before, key, None)
+    locate = weights.folder_of if name == "mvdiff" else weights.file_of
+    assert "`small`" in str(of_weights(path, locate))
+    assert import_module(f"{name}.options").SCHEMA.ancestor_of(str(path)) == "small"
+
+
+@pytest.mark.expensive
+@pytest.mark.parametrize("name", one_of(NAMES, "moge", "mvdiff"))
+def test_a_training_starts_from_a_saved_model(name, tmp_path, tmp_path_factory):
+    path = tmp_path / ("mine" if name == "mvdiff" else "mine.pt")
+    import_module(f"{name}.weights").save_model(changed(name), path)
+    options = {"init": path, "max_steps": 1, "workers": 0}
+    words = SYSTEMS[name].words(tiny_data(tmp_path_factory, name), tmp_path / "run", options)
+    assert "saved at step 1" in script(*words)
+
+
+def test_a_model_that_was_not_loaded_is_refused(tmp_path):
+    with pytest.raises(ValueError, match="from load_model"):
+        import_module("lbm.weights").save_model(torch.nn.Linear(1, 1), tmp_path / "mine.pt")
