@@ -46,9 +46,9 @@ SETS = {
 QUICK = {"max_steps": 1, "workers": 0, "val.drawn": 0, "val.keep": "off", "val.first": "false"}
 
 
-def train(name, data, workspace, *options):
+def train(name, data, workspace, *options, code=0):
     system = SYSTEMS[name]
-    return script(*system.words(data, workspace, system.one, QUICK, *options))
+    return script(*system.words(data, workspace, system.one, QUICK, *options), code=code)
 
 
 def warnings_in(output):
@@ -62,8 +62,8 @@ def test_a_copy_of_the_training_data_is_recognised(name, tmp_path, tmp_path_fact
     inner, options, eval_options = SETS[name]
     copy = shutil.copytree(data / inner, tmp_path / "copy")
     options = {key: str(value).format(copy=copy) for key, value in options.items()}
-    with pytest.raises(ValueError, match=f"validation samples are trained on.* as .*{data}"):
-        train(name, data, tmp_path / "run", SYSTEMS[name].validate, options)
+    output = train(name, data, tmp_path / "run", SYSTEMS[name].validate, options, code=2)
+    assert re.search(f"validation samples are trained on.* as .*{data}", output)
 
     train(name, data, tmp_path / "run")
     words = ["--checkpoint", tmp_path / "run", "--data", copy, "--limit", 1, "--no_check"]
@@ -119,7 +119,10 @@ def test_earlier_training_data_is_remembered(tmp_path, tmp_path_factory):
     data = shutil.copytree(tiny_data(tmp_path_factory, "moge"), tmp_path / "data")
     validate = SYSTEMS["moge"].validate
     index = {"data.datasets.0.index": ".train.txt"}
-    run = lambda folder, **options: train("moge", data, tmp_path / folder, validate, index, options)
+
+    def run(folder, code=0, **options):
+        return train("moge", data, tmp_path / folder, validate, index, options, code=code)
+
     assert not warnings_in(run("week1"))
     moved, *others = (data / ".train.txt").read_text().split()
     (data / moved).rename(data / "renamed")
@@ -128,11 +131,11 @@ def test_earlier_training_data_is_remembered(tmp_path, tmp_path_factory):
     grandchild = tmp_path / "week2/checkpoint/00000001.pt"
     (line,) = warnings_in(run("week1", max_steps=2))  # a resume goes on without it
     assert "1 of 2 validation" in line and f"{data}/renamed before this resume" in line
-    with pytest.raises(ValueError, match=f"1 of 2 .*renamed in {tmp_path}/week1"):
-        run("week2", init=tmp_path / "week1")
+    output = run("week2", init=tmp_path / "week1", code=2)
+    assert re.search(f"1 of 2 .*renamed in {tmp_path}/week1", output)
     train("moge", data, tmp_path / "week2", index, {"init": tmp_path / "week1"})
-    with pytest.raises(ValueError, match=f"1 of 2 .*renamed in {grandchild}"):
-        run("week3", init=grandchild)
+    output = run("week3", init=grandchild, code=2)
+    assert re.search(f"1 of 2 .*renamed in {grandchild}", output)
 
     assert not warnings_in(run("week1", checkpoint="none", seed=1))
     count = lambda run: len(overlap.read_trained(tmp_path / run, print))
@@ -151,8 +154,8 @@ def test_reference_samples_are_compared_with_the_replay(tmp_path, tmp_path_facto
     copy = shutil.copytree(other, tmp_path / "copy")
     (copy / ".val.txt").unlink(missing_ok=True)
     options = {"data.replay": 0.5, "data.replay_from": other, "val.keep": copy, "val.first": "true"}
-    with pytest.raises(ValueError, match=r"2 of 2 reference .* --val\.keep off"):
-        train("moge", data, tmp_path / "run", SYSTEMS["moge"].validate, options)
+    output = train("moge", data, tmp_path / "run", SYSTEMS["moge"].validate, options, code=2)
+    assert re.search(r"2 of 2 reference .* --val\.keep off", output)
 
 
 # ------------------------------------------------------------------------------ the check alone

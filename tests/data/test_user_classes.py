@@ -318,12 +318,13 @@ def test_a_class_of_copies_is_refused_and_a_few_are_left_out(write, tmp_path, tm
     options |= {"workers": 0, "val.images": 99, "val.drawn": 0}
     data = tiny_data(tmp_path_factory, "moge")
 
-    def train(name: str) -> str:
+    def train(name: str, code: int = 0) -> str:
         val = {"val.datasets": f"[{{path: '{file}{name}', width: 56, height: 42}}]"}
-        return script(*system.words(data, tmp_path / name, system.validate, options, val))
+        return script(
+            *system.words(data, tmp_path / name, system.validate, options, val), code=code
+        )
 
-    with pytest.raises(ValueError, match=r"1 of 1 validation .*Train\[29\]"):
-        train("All")
+    assert "error: 1 of 1 validation samples are trained on" in train("All", code=2)
     assert "10 validation images" in train("Few")
 
 

@@ -6,7 +6,7 @@ import pytest
 import torch
 from repetitions import one_of
 from runs import difference, script
-from systems import NAMES, SYSTEMS, tiny_data
+from systems import NAMES, tiny_data
 
 from common.provenance import of_weights
 
@@ -45,9 +45,10 @@ def test_a_saved_model_loads_with_its_settings_and_its_origin(name, file, tmp_pa
 def test_a_training_starts_from_a_saved_model(name, tmp_path, tmp_path_factory):
     path = tmp_path / ("mine" if name == "mvdiff" else "mine.pt")
     import_module(f"{name}.weights").save_model(changed(name), path)
-    options = {"init": path, "max_steps": 1, "workers": 0}
-    words = SYSTEMS[name].words(tiny_data(tmp_path_factory, name), tmp_path / "run", options)
-    assert "saved at step 1" in script(*words)
+    data = tiny_data(tmp_path_factory, name) / ("movi_f" if name == "lbm" else "")
+    words = ["--config", f"{name}/configs/own.yaml", "--init", path, "--data", data]
+    words += "--val null data.replay=0 data.check=false max_steps=1 workers=0".split()
+    assert "saved at step 1" in script(f"{name}/train.py", *words, "--workspace", tmp_path / "run")
 
 
 def test_a_model_that_was_not_loaded_is_refused(tmp_path):
