@@ -162,8 +162,9 @@ def test_an_evaluation_that_breaks_off_leaves_its_results(images, tmp_path, monk
         return [{"set": "set", "image": "i", "method": "constant plane", "depth.rel": 0.5}]
 
     monkeypatch.setattr(eval, "score", score)
+    words = ["--checkpoint", "small", "--data", root, "--baselines"]
     with pytest.raises(OSError, match="no more"):
-        call(eval.main, "--data", root, "--baselines", "--out", tmp_path / "scores.json")
+        call(eval.main, *words, "--out", tmp_path / "scores.json")
     results = json.loads((tmp_path / "scores.json").read_text())["results"]
     assert results == {"set": {"constant plane": {"depth.rel": 0.5}}}
 
