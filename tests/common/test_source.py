@@ -232,7 +232,7 @@ def test_a_full_disk_costs_the_record_but_not_the_run(train, monkeypatch, capsys
     monkeypatch.setattr(source, "write_whole", full)
     train()
     assert "No space left" in capsys.readouterr().err
-    assert "does not see" not in Path("run/log.txt").read_text()
+    assert "WARNING" not in Path("run/log.txt").read_text()  # such as of a disk that is not shared
     assert runs.checkpoint(Path("run"), 8)["step"] == 8
 
 

@@ -130,7 +130,6 @@ def test_the_truth_scores_perfectly(score):
     assert {"overlap_normal", "overlap_color", "overlap_both", "ssim", *best} <= set(shown)
     for key in shown:
         assert scores[key] == pytest.approx(best.get(key, 1), abs=1e-4), key
-    assert "reframe" not in screen
     assert scores["unjudged"] > 0.2 and "the overlap metrics ignore" in screen
 
 

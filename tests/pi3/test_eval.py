@@ -212,9 +212,12 @@ def test_a_run_on_a_tripod_keeps_its_measure(tmp_path):
     words += ["--data", tmp_path / "data", f"workspace={tmp_path / 'run'}", "data.check=false"]
     words += ["data.replay=0", "val.keep=off", "val.samples.folder=2", "batch_size=4"]
     script(*words, "max_steps=1")
+    earlier = json.loads((tmp_path / "run/progress.json").read_text())["scores"]
     said = script(*words, "max_steps=2")
-    assert "re-evaluating" not in said and not re.search(r"\bnan\b", said)
+    assert not re.search(r"\bnan\b", said)
     progress = json.loads((tmp_path / "run/progress.json").read_text())
+    assert [progress["scores"][step] for step in "01"] == [earlier[step] for step in "01"]
+    assert not (tmp_path / "run/earlier_1").exists()  # where outdated scores would go
     last, best = (progress["scores"][str(step)]["own"] for step in (2, progress["best"]))
     assert last["auc@30"] > 20 and "trans_deg" not in last
     words = ["--checkpoint", tmp_path / "run", "--data", tmp_path / "data/val", "--no_check"]
