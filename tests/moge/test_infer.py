@@ -20,7 +20,7 @@ from videos import make_video
 from common import dist
 from common.files.outputs import Item, Outputs
 from common.images import read_image, read_video, write_image
-from common.weights import read_weights
+from common.tensors import read_metadata
 from moge import infer
 from moge.draw import unproject
 from moge.inference import mesh, pseudo_labels, video
@@ -241,7 +241,7 @@ def test_a_sharp_network_keeps_its_road(end_of_road, words, window):
 @pytest.mark.parametrize("words", [[], ["--num_tokens", 3600]])
 def test_base_keeps_its_wide_window(end_of_road, words):
     """More tokens than it was trained for give no sharper edges."""
-    tokens = read_weights(ROOT / "moge/base.safetensors")[1]["config"]["num_tokens_range"]
+    tokens = json.loads(read_metadata(ROOT / "moge/base.safetensors")["config"])["num_tokens_range"]
     assert end_of_road(tokens, *words) == pytest.approx(ENDS[7], rel=0.05)
 
 
