@@ -88,6 +88,7 @@ class Outcome:
     stride: int = 0  # total batch size
     # Of each step that was made, by its number from 1
     weights: dict[int, float] = field(default_factory=dict)
+    kept: dict[int, float] = field(default_factory=dict)  # their average, if there is one
     rates: dict[int, float] = field(default_factory=dict)
     positions: dict[int, int] = field(default_factory=dict)  # of its first sample
 
@@ -115,7 +116,7 @@ def parse(words: list[str], home: Path) -> Options:
     return parsing.parse(words, __doc__, Schema(defaults_of(home)))
 
 
-def loop(cfg, workspace: Workspace, log: Logger, outcome: Outcome, after_step) -> None:
+def loop(cfg, workspace: Workspace, log: Logger, outcome: Outcome, after_step, has_ema) -> None:
     saved = workspace.load(lambda name: name, weight_options=[])
 
     targets = json.loads(Path(cfg.data.root).read_text())
@@ -130,6 +131,7 @@ def loop(cfg, workspace: Workspace, log: Logger, outcome: Outcome, after_step) -
         refuse_idle(cfg, [])
         if cfg.init:
             fit_weights(model, read_weights(cfg.init)[0])
+    ema = optim.make_ema(model) if has_ema else None
     about = {"config": dict(cfg.model)}
     optimizers = [torch.optim.SGD(model.parameters(), cfg.lr, momentum=0.5)]
     step = position = 0
@@ -137,6 +139,7 @@ def loop(cfg, workspace: Workspace, log: Logger, outcome: Outcome, after_step) -
     def state() -> dict:
         return {
             "model": model.state_dict(),
+            **({"ema": ema.state_dict()} if ema else {}),
             "about": about,
             "optimizers": optim.state_dicts(model, optimizers),
             "scaler": {},
@@ -148,12 +151,15 @@ def loop(cfg, workspace: Workspace, log: Logger, outcome: Outcome, after_step) -
 
     if saved:
         model.load_state_dict(saved["model"])
+        if ema:
+            ema.load_state_dict(saved["ema"])
         optim.load_state_dicts(model, optimizers, saved["optimizers"])
         step = saved["step"]
         position = saved["position"]
-    scores = lambda labels, drawn: score(model.weight.item(), labels)
+    kept = ema or model
+    scores = lambda labels, drawn: score(kept.weight.item(), labels)
     shown = (Sheet([]), [["--data", cfg.val.root]])
-    validation = Validation(workspace, model, about, sets, last_step, MEASURES, scores, *shown)
+    validation = Validation(workspace, kept, about, sets, last_step, MEASURES, scores, *shown)
     workspace.begin(state(), sets, last_step)
     outcome.origin = workspace.origin
     outcome.first_step, outcome.first_weight = step, model.weight.item()
@@ -175,10 +181,13 @@ def loop(cfg, workspace: Workspace, log: Logger, outcome: Outcome, after_step) -
             error = model.weight.detach() - sum(numbers) / len(numbers)
             model.weight.grad = error
             optimizers[0].step()
+            if ema:
+                optim.update_ema(ema, model, 0.5, torch.tensor(False))
             log.add({"loss/loss": error.square() / 2})
             step += 1
             position += workspace.total_batch_size
             outcome.weights[step] = model.weight.item()
+            outcome.kept[step] = kept.weight.item()
             outcome.rates[step] = optimizers[0].param_groups[0]["lr"]
             outcome.positions[step] = first
             log.scalars(step, {"weight": model.weight.item()})
@@ -223,6 +232,7 @@ def train(
     kill_after: int | None = None,
     after_step: Callable[[int], None] = lambda step: None,
     real: tuple[str, ...] = (),
+    has_ema: bool = False,
 ) -> Outcome:
     """Run a command as the first of so many ranks, whose work is all done here.
 
@@ -230,6 +240,7 @@ def train(
     kill_after: steps; 0 is a start that fails before its first one.
     after_step: is given the first step, then each one after its save and before its validation.
     real: see `without_board_and_git`.
+    has_ema: the average of the weights is validated and kept, as in stereo, moge and mvdiff.
     """
     options = dict(options)
     files = options.pop("config", None) or []
@@ -251,7 +262,7 @@ def train(
         try:
             cfg = outcome.cfg = parse(words, home)
             with Logger(cfg.workspace) as log, Workspace(cfg, log) as workspace:
-                loop(cfg, workspace, log, outcome, act)
+                loop(cfg, workspace, log, outcome, act, has_ema)
         except (dist.Failure, OSError) as error:
             outcome.failure = str(error)
         except ValueError as error:

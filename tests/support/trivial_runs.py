@@ -41,9 +41,9 @@ def train(home):
     Path("val.json").write_text("[2, 3]")
     usual = {"data.root": "train.json", "val.root": "val.json", "workspace": "run", "epochs": 2}
 
-    def command(gpus=1, kill_after=None, after_step=lambda step: None, real=(), **options):
+    def command(gpus=1, kill_after=None, after_step=lambda _: None, real=(), ema=False, **options):
         options = {key.replace("__", "."): value for key, value in options.items()}
-        return trivial.train(home, usual | options, gpus, kill_after, after_step, real)
+        return trivial.train(home, usual | options, gpus, kill_after, after_step, real, ema)
 
     return command
 
