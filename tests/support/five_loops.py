@@ -18,6 +18,7 @@ SLOW = 0.1  # factor on the rate of the part that has its own
 WEIGHT_DECAY = 0.03
 CLIP = 0.01  # below the norm of every gradient
 EMA_DECAY = 0.2  # the warm-up, (1 + step) / (10 + step), passes it in the third step
+TIMEOUT = 7777
 
 
 class Loop(NamedTuple):
@@ -122,12 +123,13 @@ class Kind(NamedTuple):
     clips: bool = True
     validates: bool = False  # after the second step and after the last; it draws too
     has_ema: bool = True
+    resumes: bool = False  # after the first step
 
 
 KINDS = {
     "accumulated": Kind(),
     "large_batch": Kind(steps=1, accumulation=1, samples=2, clips=False),
-    "two_ranks": Kind(steps=2, ranks=2, clips=False, validates=True),
+    "two_ranks": Kind(steps=2, ranks=2, clips=False, validates=True, resumes=True),
     "validated": Kind(validates=True),
     "validated_without_ema": Kind(validates=True, has_ema=False),
 }
@@ -140,6 +142,7 @@ class Run:
         record = pickle.loads((folder / f"rank_{rank}.pkl").read_bytes())
         self.steps = record["steps"]
         self.validations = record["validations"]
+        self.timeouts = record["timeouts"]
         self.workspace = folder / "out"
 
     def kept(self, step: int) -> dict:
@@ -159,6 +162,7 @@ def train_words(loop: Loop, kind: Kind, data: Path, folder: Path) -> list[str]:
     options["batch_size"] = kind.samples * loop.batch_size
     options["accumulation"] = kind.accumulation
     options["grad_clip"] = CLIP if kind.clips else 0
+    options["timeout"] = TIMEOUT
     if kind.validates:
         options |= system.validate
     if kind.validates and kind.ranks == 1:
@@ -184,6 +188,7 @@ def watched(tmp_path_factory, name: str, kind_name: str, rank: int = 0) -> Run:
     def make(folder: Path) -> None:
         folder.mkdir(exist_ok=True)
         job = {"module": name, "folder": str(folder), "twice": kind.samples == 2}
+        job["resumes"] = kind.resumes
         job["words"] = train_words(loop, kind, data, folder)
         words = str(Path(__file__).with_name("watched_training.py")), json.dumps(job)
         if kind.ranks > 1:

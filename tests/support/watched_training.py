@@ -6,16 +6,24 @@ JOB is JSON with the arguments of `main`. Each rank writes FOLDER/rank_N.pkl, a 
 
 steps          one dict a step: see `Watcher.train_step`
 validations    by step, what it has scored: see `Watcher.validate`
+timeouts       with which it has joined a process group
+
+As a user may, it adds a second network with an optimizer of its own: the head, a single weight.
+Several ranks do not train it.
 
 Tensors are stored as arrays, thousands of which are much quicker to read.
 """
 
+import gc
+import inspect
 import json
 import os
 import pickle
+import signal
 import sys
+import weakref
 import zlib
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from importlib import import_module
 from pathlib import Path
 from unittest import mock
@@ -26,13 +34,17 @@ if __name__ == "__main__":
 import numpy as np
 import torch
 from torch import nn
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from torch.nn.modules.module import register_module_forward_pre_hook
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from common import data, dist
 from common.validation import Validation
+from common.workspace import Workspace
 
 LOSS_SCALE = 1024.0
+HEAD_GRADIENT = 0.25  # in every micro-batch
+HEAD_LR = 0.5
 IMAGES = ("video", "left_image", "image", "images", "rgba", "background")  # of a batch
 
 
@@ -58,7 +70,11 @@ class Watcher(ExitStack):
         super().__init__()
         self.steps = []
         self.validations = {}
+        self.timeouts = []
         self.model = None
+        self.head = nn.Parameter(torch.zeros(()))
+        self.head_optimizer = torch.optim.SGD([self.head], HEAD_LR)
+        self.loaded = lambda: None  # a weak reference to a tensor of the checkpoint
 
     def replace(self, owner, name: str, value) -> None:
         self.enter_context(mock.patch.object(owner, name, value))
@@ -70,11 +86,22 @@ class Watcher(ExitStack):
 
     def train_step(self, original, net, *args):
         """Record "before" and "after", the weights; "random", the state of PyTorch's generator;
-        "batches", see `note_input` and `note_loss`; and "updates", see `note_update`.
+        "holds_checkpoint", whether the loaded one is still in memory; "batches", see `note_input`
+        and `note_loss`; and "updates" and "head_updates", see `note_update`.
         """
+        is_first = self.model is not getattr(net, "module", net)  # of a launch
         self.model = getattr(net, "module", net)
+        if is_first and net is not self.model:
+            net.register_comm_hook(None, self.exchange)
+        elif is_first:
+            given = inspect.signature(original).bind(net, *args).arguments
+            given["optimizers"].append(self.head_optimizer)
         step = {"before": as_arrays(self.model.state_dict()), "batches": [], "updates": []}
+        step["head_updates"] = []
         step["random"] = digest(torch.get_rng_state())
+        if self.loaded() is not None:
+            gc.collect()
+        step["holds_checkpoint"] = self.loaded() is not None
         self.steps.append(step)
         with ExitStack() as hooks:
             hooks.enter_context(register_optimizer_step_pre_hook(self.note_update))
@@ -85,6 +112,21 @@ class Watcher(ExitStack):
         step["after"] = as_arrays(self.model.state_dict())
         return result
 
+    def load(self, original, *args, **options) -> dict:
+        saved = original(*args, **options)
+        if saved:
+            self.loaded = weakref.ref(next(iter(saved["model"].values())))
+        return saved
+
+    def join(self, original, timeout):
+        self.timeouts.append(timeout)
+        return original(timeout)
+
+    def exchange(self, group, bucket):
+        """DDP's own averaging, counted in the micro-batch's "exchanges"."""
+        self.steps[-1]["batches"][-1]["exchanges"] += 1
+        return allreduce_hook(group, bucket)
+
     def trained(self) -> dict:
         return {name: it for name, it in self.model.named_parameters() if it.requires_grad}
 
@@ -92,15 +134,17 @@ class Watcher(ExitStack):
         """Begin the record of a micro-batch: the network's "inputs", and what is "in_eval_mode"."""
         batch = {"inputs": [digest(it) for it in inputs if torch.is_tensor(it)], "gradients": {}}
         batch["in_eval_mode"] = [name for name, it in model.named_modules() if not it.training]
-        self.steps[-1]["batches"].append(batch)
+        self.steps[-1]["batches"].append(batch | {"exchanges": 0})
 
     def note_loss(self, loss: torch.Tensor, batch: dict) -> None:
-        """Record a micro-batch's "loss", "items" and "images". Its backward pass adds "factor",
-        by which the loop has multiplied the loss; "is_cleared"; and the product's "gradients".
+        """Record a micro-batch's "loss", "items", "positions" and "images". Its backward pass adds
+        "factor", by which the loop has multiplied the loss; "is_cleared"; and the product's
+        "gradients".
         """
         record = self.steps[-1]["batches"][-1]
         record["loss"] = loss.item()
         record["items"] = batch["item"].tolist()
+        record["positions"] = batch["positions"].tolist()
         record["images"] = tuple(digest(batch[key]) for key in IMAGES if key in batch)
 
         def before_backward(factor):
@@ -117,7 +161,13 @@ class Watcher(ExitStack):
         return note
 
     def note_update(self, optimizer, *_) -> None:
-        """Record the "gradients", "rates", "decays" and "momenta" that the optimizer gets."""
+        """Record the "gradients", "rates", "decays" and "momenta" that the optimizer gets. Of the
+        head's, record the gradient and the rate.
+        """
+        if optimizer is self.head_optimizer:
+            update = self.head.grad.item(), optimizer.param_groups[0]["lr"]
+            self.steps[-1]["head_updates"].append(update)
+            return
         groups = {it: group for group in optimizer.param_groups for it in group["params"]}
         update = {"gradients": {}, "rates": {}, "decays": {}}
         update["momenta"] = [group["betas"][0] for group in optimizer.param_groups]
@@ -148,10 +198,11 @@ class Watcher(ExitStack):
         self.validations[step] = record
 
 
-def run_train(watcher: Watcher, train, twice: bool) -> None:
+def run_train(watcher: Watcher, train, twice: bool, resumes: bool) -> None:
     def with_items(batch: dict) -> dict:
         names = batch.get("sequence") or batch.get("path") or batch["name"]
         items = {"item": torch.tensor([zlib.crc32(it.encode()) for it in names])}
+        items["positions"] = batch["position"]  # which pi3 keeps from its loss
         return (first_sample_twice(batch) if twice else batch) | items
 
     def batches(original, *args):
@@ -159,17 +210,33 @@ def run_train(watcher: Watcher, train, twice: bool) -> None:
 
     def total_loss(original, out, batch, *args, **options):
         losses = original(out, batch, *args, **options)
+        of_head = HEAD_GRADIENT * (watcher.head - watcher.head.detach())  # its value is 0
+        losses = losses | {"loss": losses["loss"] + of_head}
         watcher.note_loss(losses["loss"], batch)
         return losses
+
+    def seed_step(original, seed, step):
+        if step == 0:
+            signal.raise_signal(signal.SIGUSR2)
+        original(seed, step)
 
     watcher.wrap(data, "batches", batches)
     watcher.wrap(train, "total_loss", total_loss)
     watcher.wrap(Validation, "run", watcher.validate)
+    watcher.wrap(Workspace, "load", watcher.load)
+    watcher.wrap(dist, "group_options", watcher.join)
+    if resumes:
+        watcher.wrap(dist, "seed_step", seed_step)
+        with suppress(SystemExit):
+            dist.run(train.main)
+        assert len(watcher.steps) == 1
     dist.run(train.main)
 
 
-def main(module: str, words: list[str], folder: str, twice: bool) -> None:
-    """words: the command line. twice: a batch of two samples holds the first of them twice."""
+def main(module: str, words: list[str], folder: str, twice: bool, resumes: bool) -> None:
+    """words: the command line. twice: a batch of two samples holds the first of them twice.
+    resumes: a signal stops the run after its first step, and the same processes launch it again.
+    """
     loop = import_module(module)
     scaler = torch.amp.GradScaler
     with Watcher() as watcher:
@@ -178,8 +245,9 @@ def main(module: str, words: list[str], folder: str, twice: bool) -> None:
         watcher.replace(nn.Dropout, "forward", lambda _, x: x)  # it depends on the batch's size
         watcher.replace(sys, "argv", words)
         watcher.wrap(loop, "train_step", watcher.train_step)
-        run_train(watcher, loop, twice)
+        run_train(watcher, loop, twice, resumes)
     record = {"steps": watcher.steps, "validations": watcher.validations}
+    record["timeouts"] = watcher.timeouts
     Path(folder, f"rank_{os.environ.get('RANK', 0)}.pkl").write_bytes(pickle.dumps(record))
 
 

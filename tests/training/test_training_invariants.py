@@ -12,13 +12,13 @@ import painted_scenes as scenes
 import pytest
 import runs
 import torch
-from five_loops import CLIP, EMA_DECAY, LOOPS, LR, SLOW, WEIGHT_DECAY, watched
+from five_loops import CLIP, EMA_DECAY, LOOPS, LR, SLOW, TIMEOUT, WEIGHT_DECAY, watched
 from painted_scenes import SAMPLES, SKY, UNKNOWN, WRONG, Origin, is_nearby, moved
 from repetitions import all_but, one_of, repetition
 from safetensors.numpy import load_file
 from scipy.ndimage import binary_erosion
 from short_runs import parse
-from watched_training import LOSS_SCALE, digest
+from watched_training import HEAD_GRADIENT, HEAD_LR, LOSS_SCALE, digest
 
 import lbm.augment
 import lbm.dataset
@@ -121,13 +121,29 @@ class TestStep:
 
     @pytest.mark.parametrize("name", STEPPED)
     def test_the_mean_gradient_is_unscaled_and_then_clipped(self, run):
-        for step in run("accumulated").steps:
+        """The log has its length before that."""
+        rows = runs.metrics(run("accumulated").workspace)
+        for number, step in enumerate(run("accumulated").steps, 1):
             mean = mean_gradient(step["batches"])
-            length = norm(mean)
-            assert length > 2 * CLIP
+            assert norm(mean) > 2 * CLIP
+            length = norm(mean | {"head": HEAD_GRADIENT})
+            assert rows[number]["train/grad_norm"] == pytest.approx(length, rel=1e-3)
             clipped = {key: gradient * CLIP / length for key, gradient in mean.items()}
             (update,) = step["updates"]
             assert_same_gradient(update["gradients"], clipped)
+
+    @pytest.mark.parametrize("name", STEPPED)
+    def test_a_second_network_is_treated_like_the_first(self, name, run):
+        """Its gradient is cleared, unscaled and clipped with the other, its rate follows the
+        schedule, and its optimizer is saved.
+        """
+        accumulated = run("accumulated")
+        for step, factor in zip(accumulated.steps, LOOPS[name].schedule, strict=True):
+            length = norm(mean_gradient(step["batches"]) | {"head": HEAD_GRADIENT})
+            (update,) = step["head_updates"]
+            expected = HEAD_GRADIENT * CLIP / length, HEAD_LR * factor
+            assert update == pytest.approx(expected, rel=1e-3)
+        assert len(runs.checkpoint(accumulated.workspace, 3, "optimizer")["optimizers"]) == 2
 
     @pytest.mark.parametrize("name", STEPPED)
     def test_a_large_batch_gives_the_mean_of_its_micro_batches(self, name, run):
@@ -194,7 +210,9 @@ class TestStep:
 
 
 class TestTwoRanks:
-    """Two steps of two micro-batches on each rank, without clipping."""
+    """Two steps of two micro-batches on each rank, without clipping. The run is stopped and resumed
+    between them.
+    """
 
     @pytest.mark.expensive
     @pytest.mark.parametrize("name", one_of(LOOPS, "moge.train"))
@@ -217,6 +235,34 @@ class TestTwoRanks:
             assert differing(updates[0]["gradients"], updates[1]["gradients"]) == []
             unequal = differing(steps[0]["after"], steps[1]["after"])
             assert [key for key in unequal if ".running_" not in key] == []  # each has its own
+
+    @pytest.mark.parametrize("name", LOOPS)
+    def test_they_exchange_gradients_only_after_the_last_micro_batch(self, run):
+        for rank in (0, 1):
+            for step in run("two_ranks", rank).steps:
+                assert [batch["exchanges"] > 0 for batch in step["batches"]] == [False, True]
+
+    @pytest.mark.parametrize("name", LOOPS)
+    def test_they_wait_for_each_other_as_long_as_asked(self, run):
+        assert run("two_ranks").timeouts == [TIMEOUT]
+
+    @pytest.mark.parametrize("name", LOOPS)
+    def test_both_go_on_where_they_were(self, name, run):
+        """With the weights, moments and samples that follow, and without the loaded checkpoint."""
+        first = run("two_ranks")
+        assert "resumed at step 1" in runs.log_of(first.workspace)
+        stride = pi3.dataset.STEP_STRIDE if name == "pi3.train" else 4
+        for rank in (0, 1):
+            steps = run("two_ranks", rank).steps
+            assert differing(steps[1]["before"], first.steps[0]["after"]) == []
+            assert not steps[1]["holds_checkpoint"]
+            positions = [batch["positions"] for step in steps for batch in step["batches"]]
+            assert positions == [[rank + it] for it in (0, 2, stride, stride + 2)]
+        for step in (1, 2):
+            saved = runs.checkpoint(first.workspace, step, "optimizer")
+            assert (saved["step"], saved["skipped"]) == (step, 0)
+            assert saved.get("position") == (4 * step if name in BY_EPOCHS else None)
+            assert {it["step"].item() for it in saved["optimizers"][0]["state"].values()} == {step}
 
     @pytest.mark.expensive
     @pytest.mark.parametrize("name", one_of(LOOPS, "moge.train"))
