@@ -172,7 +172,7 @@ def test_the_groups_of_fsdp_wait_as_long_as_the_default_group(tmp_path):
     assert f"1 machine [1, 3] {seconds}" in output and f"2 rank [2, 3] {seconds}" in output
 
 
-@cases(moge="h100", stereo="h100")
+@cases(stereo="h100")  # moge, lbm and pi3 show it by their resume
 def test_deterministic_runs_give_the_same_weights(name, card, train, tmp_path):
     for workspace in ("first", "second"):
         train(name, card, {"deterministic": "true"}, workspace=workspace)

@@ -355,6 +355,15 @@ def put_scaler(scale: float) -> None:
     torch.amp.GradScaler = lambda device, enabled=False: scaler(device, enabled=True)
 
 
+def put_not_fused(_: bool) -> None:
+    """AdamW is not fused, like most other optimizers."""
+
+    def init(original, *args, **options):
+        original(*args, **options | {"fused": False})
+
+    wrap(torch.optim.AdamW, "__init__", init)
+
+
 def put_no_dropout(_: bool) -> None:
     """For a network that has no option for it."""
     nn.Dropout.forward = lambda _, x: x

@@ -7,7 +7,7 @@ import math
 
 import pytest
 from pretended_gpu import CARDS
-from runs import metrics, run
+from runs import checkpoint, metrics, run
 from systems import NAMES, SYSTEMS, tiny_data
 
 PRECISION = {"h100": "bfloat16", "t4": "float16"}
@@ -44,6 +44,8 @@ def train(tmp_path, tmp_path_factory):
         rows = metrics(tmp_path / workspace).values()
         losses = [row["loss/loss"] for row in rows if "loss/loss" in row]
         assert losses and all(map(math.isfinite, losses))
+        saved = checkpoint(tmp_path / workspace, max(row["step"] for row in rows), "optimizer")
+        assert ("scale" in saved["scaler"]) == (PRECISION[card] == "float16")
         return output
 
     return train

@@ -6,7 +6,7 @@ import pytest
 import runs
 import torch
 from edits import each, same_state
-from labs import SCALE, STEPS, curve, moved, progress, rows
+from labs import SCALE, STEPS, curve, moved, progress, rows, shared
 from labs import lab as lab
 from labs import straight as straight
 from runs import checkpoint, difference
@@ -69,9 +69,10 @@ def test_under_autocast_the_same_tensors_learn(lab, straight):
     learning = lambda folder: {name for name, it in moments(folder, 1).items() if it.any()}
     assert learning(run) >= learning(straight()) != set()
     assert curve(run, "loss/loss")[1] != curve(straight(), "loss/loss")[1]
+    assert checkpoint(run, 1, "optimizer")["scaler"] == {}  # bfloat16 needs no loss scale
 
 
-@every
+@each("lbm", repeated=("stereo",))  # with batch norms; `TestValidation` checks all five
 def test_validating_and_drawing_leave_the_training_alone(name, lab):
     """Dropout is on again afterwards, and frozen batch norms stay frozen. A step that is validated
     is saved too, whatever `save_every` says.
@@ -93,10 +94,15 @@ def test_validating_and_drawing_leave_the_training_alone(name, lab):
 
 @every
 def test_an_infinite_loss_is_skipped_although_its_gradient_is_finite(name, lab):
+    """Here by an optimizer that is not fused, for which the loop has a branch of its own."""
     fault = {"system": name, "steps": [1]}
-    output = lab.run("run", {"max_steps": 2, "accumulation": 1}, infinite_loss=fault)
+    options = {"max_steps": 2, "accumulation": 1}
+    output = lab.run("run", options, infinite_loss=fault, not_fused=True)
     assert "non-finite loss or gradient at step 2" in output
     assert moved(lab.folder / "run", 1, 2) == []
+    (saved,) = checkpoint(lab.folder / "run", 2, "optimizer")["optimizers"]
+    assert not any(group["fused"] for group in saved["param_groups"])
+    assert {state["step"].item() for state in saved["state"].values()} == {1}
 
 
 @every
@@ -109,8 +115,9 @@ def test_the_search_for_a_loss_scale_goes_on_until_the_scale_has_collapsed(lab):
     assert error.startswith("error: ") and "loss scale" in error and "amp=" in error
 
 
-@each("pi3")
+@shared
 def test_the_first_overflows_do_not_count_towards_max_bad_steps(lab):
+    """The test above shows that each loop tells `Skips` of its scale."""
     options = {"max_bad_steps": 1, "accumulation": 1, "save_every": 0}
     lab.run("run", options, scaler=SCALE, gradient={"steps": [0, 1, 2]})
     assert curve(lab.folder / "run", "train/skipped") == {1: 1, 2: 2, 3: 3, 4: 3}

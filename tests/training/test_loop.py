@@ -1,0 +1,312 @@
+"""Each of the five loops does what its options ask for: when it logs, saves, draws, validates and
+ends, and what it gives to the network and the loss.
+
+These runs compute one step at most, so that they can be long. Their options differ from the
+defaults and from each other.
+"""
+
+import inspect
+import re
+from copy import deepcopy
+from importlib import import_module
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
+import runs
+import torch
+from labs import curve
+from short_runs import NARROW, Started, start
+from short_runs import command as command
+from systems import NAMES, SYSTEMS
+from torch import nn
+from trivial_runs import steps_in
+
+from common import data, dist
+from common.validation import Validation
+
+pytestmark = pytest.mark.expensive
+every = pytest.mark.parametrize("name", NAMES)
+SEED = 5
+
+
+@pytest.fixture
+def loop(name):
+    return import_module(f"{name}.train")
+
+
+@pytest.fixture
+def words(name, command):
+    return lambda options: command(name, NARROW.get(name, {}) | {"seed": SEED} | options)
+
+
+@pytest.fixture
+def spy(loop, monkeypatch):
+    """spy(function of train.py, instead): a list that gets the arguments of its calls, by name.
+    instead(arguments, call) answers them; call() would be the function's own answer.
+    """
+
+    def watch(function: str, instead=lambda given, call: call()) -> list[SimpleNamespace]:
+        original = getattr(loop, function)
+        calls = []
+
+        def note(*arguments, **options):
+            given = inspect.signature(original).bind(*arguments, **options)
+            given.apply_defaults()
+            calls.append(SimpleNamespace(**given.arguments))
+            return instead(calls[-1], lambda: original(*arguments, **options))
+
+        monkeypatch.setattr(loop, function, note)
+        return calls
+
+    return watch
+
+
+def seed_of_step(step: int) -> int:
+    dist.seed_step(SEED, step)
+    return torch.initial_seed()
+
+
+def up_to_the_network(net: nn.Module, step) -> SimpleNamespace:
+    """Calls step() until it reaches the network. Returns that one's `inputs`, and the `dtype` of
+    the autocast around it.
+    """
+    seen = SimpleNamespace()
+
+    def note(_, inputs):
+        seen.inputs = inputs
+        seen.dtype = torch.is_autocast_enabled("cpu") and torch.get_autocast_dtype("cpu")
+        raise Started
+
+    with net.register_forward_pre_hook(note), pytest.raises(Started):
+        step()
+    return seen
+
+
+# ------------------------------------------------------------------------------ what happens when
+
+DRAWN = {
+    "lbm": {},
+    "stereo": {"num_vis_images": 1},
+    "moge": {"num_vis_images": 1},
+    "pi3": {},
+    "mvdiff": {"val.train_objects": 1, "val.steps": 1, "val.drawn": 1},
+}
+PICTURE = {
+    "lbm": "train_tracks.png",
+    "stereo": "train_comparison.png",
+    "moge": "train_comparison.png",
+    "pi3": "train_image_truth_depth.png",
+    "mvdiff": "*train_cfg2.0.png",
+}
+LOGGED = {  # beside the terms of the loss
+    "lbm": r"train/grad_norm",
+    "stereo": r"(train|metric)/.*epe",
+    "moge": r"metric/.*\.delta",
+    "pi3": r"train/clipped",
+    "mvdiff": r"loss/.*normal",
+}
+
+
+@every
+def test_everything_is_due_at_its_own_steps_until_patience_ends(
+    name, loop, words, spy, tmp_path, monkeypatch
+):
+    """No step changes the weights, so the second validation is no better than the first."""
+    run = tmp_path / "run"
+    seeds, results, benchmarks, validations = [], [], set(), {}
+
+    def note_seed(_, call):
+        seeds.append(torch.initial_seed())
+        return call()
+
+    def step(given, call):
+        seeds.append(torch.initial_seed())
+        benchmarks.add(torch.backends.cudnn.benchmark)
+        if results:
+            given.skips.so_far += 1
+        else:
+            weights = deepcopy(given.net.state_dict())
+            results.append(call())
+            for network in filter(None, [given.net, vars(given).get("ema")]):
+                network.load_state_dict(weights)
+        return results[0]
+
+    def validate(validation, step, original=Validation.run):
+        validation.workspace.wait()
+        validations[step] = steps_in(run)
+        original(validation, step)
+
+    monkeypatch.setattr(Validation, "run", validate)
+    spy("build_model", note_seed)
+    steps = spy("train_step", step)
+    speed_ups = spy("speed_up")
+    drawings = spy("draw_samples") if name in ("stereo", "moge") else []
+    batches = spy("draw_batch") if name in ("lbm", "pi3") else []
+    samplings = spy("build_sampling") if name == "mvdiff" else []
+    options = {"steps": 40, "max_steps": 30, "patience": 1, "accumulation": 2, "val.first": "true"}
+    options |= {"log_every": 3, "save_every": 4, "vis_every": 5, "validate_every": 7}
+    options = SYSTEMS[name].validate | {"val.drawn": 0} | DRAWN[name] | options
+    assert runs.call(loop.main, *words(options)[1:]) == 0
+
+    assert [(it.step, it.total_steps) for it in steps] == [(step, 40) for step in range(7)]
+    assert seeds == [SEED, *map(seed_of_step, range(7))]
+    assert validations == {0: [], 7: [4, 7]}  # the steps that were saved before them
+    assert curve(run, "train/skipped") == {step: step - 1 for step in (3, 4, 6, 7)}
+    assert any(re.fullmatch(LOGGED[name], tag) for tag in runs.metrics(run)[3])
+    drawn = sorted(int(path.parent.name[5:]) for path in run.glob(f"vis/*/{PICTURE[name]}"))
+    assert drawn == ([5, 7] if name == "mvdiff" else [5])  # it samples in validations too
+    assert all(it.model is steps[0].ema for it in drawings + samplings)
+    assert all(it.batch is steps[4].batches[-1] for it in batches)  # whose output the step returns
+
+    (speed_up,) = speed_ups
+    assert speed_up.model is steps[0].net and speed_up.steps == 30
+    assert name != "mvdiff" or speed_up.frozen is steps[0].frozen
+    assert benchmarks == {name not in ("moge", "pi3")}  # the sizes of their batches vary
+    log = runs.log_of(run)
+    assert f"each of {'4 images' if name == 'pi3' else '2 samples'}" in log
+    assert "precision: float32" in log and runs.parts_table(log) and "Early stopping" in log
+
+
+# Three samples a step, of the four that there are
+LENGTHS = {
+    "lbm": ({"epochs": 5}, 5),  # an epoch has only whole steps
+    "stereo": ({"steps": 5}, 5),
+    "moge": ({"steps": 5}, 5),
+    "pi3": ({"epochs": 2, "iters_per_epoch": 3}, 6),
+    "mvdiff": ({"epochs": 3, "steps": "null", "val.objects": 1, "validate_every": 0}, 6),
+}
+
+
+@every
+def test_a_run_in_float16_has_a_loss_scale_and_ends_with_its_schedule(
+    name, loop, words, spy, tmp_path, monkeypatch
+):
+    """As on a card without bfloat16. `max_steps` only shortens a run, and its last step is logged
+    and saved. The drawing of step 4 fails, which ends nothing.
+    """
+
+    def step(given, call):
+        if given.step == 0:
+            assert up_to_the_network(given.net, call).dtype == torch.float16
+            assert given.scaler.scale(torch.ones(())) > 1
+            assert not torch.backends.cudnn.benchmark  # which `deterministic` rules out
+        given.skips.so_far += 1
+        return {"clipped": False}
+
+    monkeypatch.setattr(dist, "autocast_dtype", lambda amp, _: {"fp16": torch.float16}[amp])
+    steps = spy("train_step", step)
+    speed_ups = spy("speed_up")
+    for function in {"draw_batch", "draw_samples"} & vars(loop).keys():
+        spy(function, lambda *_: 1 / 0)
+    length, last = LENGTHS[name]
+    options = {"max_steps": 99, "accumulation": 3, "log_every": 4, "save_every": 0}
+    options |= {"amp": "fp16", "deterministic": "true"}
+    options |= {} if name == "mvdiff" else {"vis_every": 4}
+    assert runs.call(loop.main, *words(length | options)[1:]) == 0
+    assert [(it.step, it.total_steps) for it in steps] == [(step, last) for step in range(last)]
+    assert curve(tmp_path / "run", "train/skipped") == {4: 4, last: last}
+    assert steps_in(tmp_path / "run") == [last]
+    if name == "lbm":
+        assert speed_ups[0].dtype == torch.float16  # of its CUDA graphs
+    if name == "mvdiff":
+        assert torch.float16 in {it.dtype for it in steps[0].frozen.parameters()}
+
+
+# ------------------------------------------------------------------------------ what a step gets
+
+
+def inputs_of(loop, found: SimpleNamespace, step: int = 0) -> tuple:
+    """What the network of a started run gets of its first batch."""
+    arguments = found.arguments | {"step": step}
+    return up_to_the_network(found.model, lambda: loop.train_step(**arguments)).inputs
+
+
+def channels_first(images: torch.Tensor) -> torch.Tensor:
+    return images.movedim(-1, -3)
+
+
+@pytest.mark.parametrize("name", ["lbm"])
+def test_lbm_passes_on_its_clip_and_its_options(loop, words, spy):
+    options = {"loss_after_query": "false", "train_visibility": "balanced"}
+    found = start(words(options | {"model.visibility_threshold": 0.3}))
+    batch = found.batches[0]
+    expected = channels_first(batch["video"]), batch["queries"], batch["tracks"]
+    assert runs.difference(inputs_of(loop, found), expected) == []
+    balanced, losses = spy("with_balanced_visibility"), spy("total_loss")
+    loop.train_step(**found.arguments)
+    assert balanced[0].threshold == 0.3 and "visibility_weight" in losses[0].batch
+    assert losses[0].weights == found.cfg.loss and losses[0].after_query is False
+
+
+@pytest.mark.parametrize("name", ["stereo"])
+def test_stereo_passes_on_its_pair_and_its_iterations(loop, words):
+    found = start(words({"train_iters": 3}))
+    pair = [channels_first(found.batches[0][f"{side}_image"]) for side in ("left", "right")]
+    assert runs.difference(inputs_of(loop, found), (*pair, 3)) == []
+
+
+@pytest.mark.parametrize("name", ["moge"])
+def test_moge_passes_on_its_image_and_varies_the_tokens_after_the_first_steps(loop, words):
+    found = start(words({"model.num_tokens_range": "[12,14]", "low_resolution_training_steps": 20}))
+    inputs = [inputs_of(loop, found, step) for step in range(50)]
+    assert inputs[0][0].equal(channels_first(found.batches[0]["image"]) / 255)
+    later = [data.rng(SEED, step, 0, 1).integers(12, 15) for step in range(21, 50)]
+    assert [tokens for _, tokens in inputs] == 21 * [12] + later and set(later) == {12, 13, 14}
+
+
+@pytest.mark.parametrize("name", ["pi3"])
+def test_pi3_passes_on_its_options(loop, words, spy):
+    options = {"model.train_conf": "true", "conf_freeze": "false", "sky.ckpt": "null"}
+    options |= {"conf_target": "exp", "cycle_momentum": "false", "betas": "[0.7,0.8]"}
+    found = start(words(options))
+    losses = spy("total_loss")
+    loop.train_step(**found.arguments)
+    assert losses[0].weights == found.cfg.loss and losses[0].conf_target == "exp"
+    assert {group["betas"] for group in found.optimizers[0].param_groups} == {(0.7, 0.8)}
+
+
+@pytest.mark.parametrize("name", ["mvdiff"])
+def test_mvdiff_passes_on_its_options(loop, words, spy):
+    options = {"data.clean_normals": "true", "data.clip_resize": "tensor_noaa"}
+    options |= {"prediction_type": "v_prediction", "loss.snr_gamma": 3, "loss.snr_rule": "paper"}
+    found = start(words(options | {"betas": "[0.7,0.8]", "eps": 1e-5, "ema_decay": 0.9}))
+    pictures, generators = spy("compose"), spy("object_generators")
+    losses, each = spy("total_loss"), spy("sample_losses")
+    found.skips.so_far = 3
+    with mock.patch("common.optim.update_ema") as update_ema:
+        loop.train_step(**found.arguments | {"step": 5})
+    assert (pictures[0].clean_normals, pictures[0].clip_resize) == (True, "tensor_noaa")
+    assert generators[0].seed == SEED and generators[0].positions.tolist() == [0]
+    for given in (losses[0], each[0]):
+        assert (given.prediction_type, given.snr_gamma, given.snr_rule) == (
+            "v_prediction",
+            3,
+            "paper",
+        )
+    for group in found.optimizers[0].param_groups:
+        assert (*group["betas"], group["eps"]) == (0.7, 0.8, 1e-5)
+    assert update_ema.call_args.args[2] == 3 / 12  # the decay after two steps that were not skipped
+
+
+# ------------------------------------------------------------------------------ under torchrun
+
+
+class TestDistribute:
+    @pytest.fixture(scope="class", autouse=True)
+    @staticmethod
+    def process_group():
+        store = torch.distributed.HashStore()
+        torch.distributed.init_process_group("gloo", store=store, rank=0, world_size=1)
+        yield
+        dist.finish()
+
+    @every
+    @pytest.mark.parametrize("bf16_gradients", [False, True])
+    def test_gradients_travel_in_16_bits_on_request_and_need_no_copy(self, loop, bf16_gradients):
+        layer = nn.Linear(1, 1)
+        net = loop.distribute(layer, SimpleNamespace(bf16_gradients=bf16_gradients))
+        x = torch.tensor([[0.1]])
+        net(x).sum().backward()
+        assert layer.weight.grad.equal(x.bfloat16().float() if bf16_gradients else x)
+        assert len({it.grad.untyped_storage().data_ptr() for it in layer.parameters()}) == 1
