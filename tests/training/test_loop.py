@@ -6,6 +6,7 @@ defaults and from each other.
 """
 
 import inspect
+import json
 import re
 from copy import deepcopy
 from importlib import import_module
@@ -15,14 +16,16 @@ from unittest import mock
 import pytest
 import runs
 import torch
+from boards import events_in
 from labs import curve
+from safetensors.torch import load_file
 from short_runs import NARROW, Started, start
 from short_runs import command as command
-from systems import NAMES, SYSTEMS
+from systems import MOGE, NAMES, SYSTEMS
 from torch import nn
 from trivial_runs import steps_in
 
-from common import data, dist
+from common import checkpoint, data, dist
 from common.validation import Validation
 
 pytestmark = pytest.mark.expensive
@@ -137,7 +140,15 @@ def test_everything_is_due_at_its_own_steps_until_patience_ends(
         validations[step] = steps_in(run)
         original(validation, step)
 
+    def report(validation, step, original=Validation.report):
+        """As if it had chosen other weights."""
+        original(validation, step)
+        best = checkpoint.read(run / "checkpoint/best.pt")
+        best["model"] = {key: torch.ones_like(it) for key, it in best["model"].items()}
+        checkpoint.write(run / "checkpoint/best.pt", best)
+
     monkeypatch.setattr(Validation, "run", validate)
+    monkeypatch.setattr(Validation, "report", report)
     spy("build_model", note_seed)
     steps = spy("train_step", step)
     speed_ups = spy("speed_up")
@@ -161,11 +172,17 @@ def test_everything_is_due_at_its_own_steps_until_patience_ends(
 
     (speed_up,) = speed_ups
     assert speed_up.model is steps[0].net and speed_up.steps == 30
-    assert name != "mvdiff" or speed_up.frozen is steps[0].frozen
     assert benchmarks == {name not in ("moge", "pi3")}  # the sizes of their batches vary
     log = runs.log_of(run)
     assert f"each of {'4 images' if name == 'pi3' else '2 samples'}" in log
     assert "precision: float32" in log and runs.parts_table(log) and "Early stopping" in log
+    if name == "pi3":
+        tags = {it.tag for event in events_in(run / "tb") for it in event.summary.value}
+        assert "train/scene_VERTEX" in tags
+    if name == "mvdiff":
+        assert speed_up.frozen is steps[0].frozen
+        (exported,) = run.glob("pipeline/unet/*.safetensors")
+        assert all((it == 1).all() for it in load_file(exported).values())
 
 
 # Three samples a step, of the four that there are
@@ -177,13 +194,21 @@ LENGTHS = {
     "mvdiff": ({"epochs": 3, "steps": "null", "val.objects": 1, "validate_every": 0}, 6),
 }
 
+OF_WEIGHTS = {  # options that name initial weights, beside `init`
+    "lbm": "resnet18",
+    "stereo": "cnn_checkpoint",
+    "moge": "backbone_weights",
+    "pi3": "encoder_weights",
+    "mvdiff": "parts.vae",
+}
+
 
 @every
 def test_a_run_in_float16_has_a_loss_scale_and_ends_with_its_schedule(
     name, loop, words, spy, tmp_path, monkeypatch
 ):
     """As on a card without bfloat16. `max_steps` only shortens a run, and its last step is logged
-    and saved. The drawing of step 4 fails, which ends nothing.
+    and saved. The drawing of step 4 fails, which ends nothing. A resume refuses other weights.
     """
 
     def step(given, call):
@@ -207,6 +232,8 @@ def test_a_run_in_float16_has_a_loss_scale_and_ends_with_its_schedule(
     assert [(it.step, it.total_steps) for it in steps] == [(step, last) for step in range(last)]
     assert curve(tmp_path / "run", "train/skipped") == {4: 4, last: last}
     assert steps_in(tmp_path / "run") == [last]
+    other = {OF_WEIGHTS[name]: tmp_path / "other.pt"}
+    assert "cannot change" in runs.script(*words(length | options | other), code=2)
     if name == "lbm":
         assert speed_ups[0].dtype == torch.float16  # of its CUDA graphs
     if name == "mvdiff":
@@ -222,6 +249,10 @@ def inputs_of(loop, found: SimpleNamespace, step: int = 0) -> tuple:
     return up_to_the_network(found.model, lambda: loop.train_step(**arguments)).inputs
 
 
+def trained(module: nn.Module) -> set[bool]:
+    return {parameter.requires_grad for parameter in module.parameters()}
+
+
 def channels_first(images: torch.Tensor) -> torch.Tensor:
     return images.movedim(-1, -3)
 
@@ -229,6 +260,7 @@ def channels_first(images: torch.Tensor) -> torch.Tensor:
 @pytest.mark.parametrize("name", ["lbm"])
 def test_lbm_passes_on_its_clip_and_its_options(loop, words, spy):
     options = {"loss_after_query": "false", "train_visibility": "balanced"}
+    options |= {"checkpointing": "true", "trained_stages": 1}
     found = start(words(options | {"model.visibility_threshold": 0.3}))
     batch = found.batches[0]
     expected = channels_first(batch["video"]), batch["queries"], batch["tracks"]
@@ -237,18 +269,44 @@ def test_lbm_passes_on_its_clip_and_its_options(loop, words, spy):
     loop.train_step(**found.arguments)
     assert balanced[0].threshold == 0.3 and "visibility_weight" in losses[0].batch
     assert losses[0].weights == found.cfg.loss and losses[0].after_query is False
+    backbone = found.model.backbone
+    stages = backbone.layer1, backbone.layer2, backbone.layer3
+    assert list(map(trained, stages)) == [{False}, {False}, {True}] and found.model.checkpointing
+
+
+@pytest.mark.parametrize("name", ["lbm"])
+def test_a_rate_of_0_freezes_the_backbone_of_lbm_with_its_statistics(words):
+    model = start(words({"backbone_lr": 0})).model
+    assert trained(model.backbone) == {False} and True in trained(model.transformer)
+    assert not any(module.training for module in model.backbone.modules())
 
 
 @pytest.mark.parametrize("name", ["stereo"])
-def test_stereo_passes_on_its_pair_and_its_iterations(loop, words):
-    found = start(words({"train_iters": 3}))
+def test_stereo_passes_on_its_pair_and_its_options(loop, words, spy, monkeypatch):
+    found = start(words({"train_iters": 3, "freeze_encoder": "true"}))
+    assert trained(found.model.feature.stem) == trained(found.model.feature.stages) == {False}
     pair = [channels_first(found.batches[0][f"{side}_image"]) for side in ("left", "right")]
     assert runs.difference(inputs_of(loop, found), (*pair, 3)) == []
+
+    # Two GPUs share their batch statistics, for which they must recompute alike
+    monkeypatch.setattr(dist, "world_size", lambda: 2)
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    monkeypatch.setattr(nn.Module, "cuda", lambda module: module)
+    spy("share_batch_norms", lambda *_: "shared")
+    resumed = found.cfg, found.state(), found.log
+    monkeypatch.setattr(dist, "gather", lambda own: [own, own])
+    assert loop.build_model(*resumed) == "shared"
+    monkeypatch.setattr(dist, "gather", lambda own: [own, not own])
+    with pytest.raises(ValueError, match="checkpointing"):
+        loop.build_model(*resumed)
 
 
 @pytest.mark.parametrize("name", ["moge"])
 def test_moge_passes_on_its_image_and_varies_the_tokens_after_the_first_steps(loop, words):
-    found = start(words({"model.num_tokens_range": "[12,14]", "low_resolution_training_steps": 20}))
+    """LoRA leaves out the block that never runs, for whose gradients DDP would wait."""
+    model = json.dumps(MOGE | {"num_tokens_range": [12, 14], "intermediate_layers": [0]})
+    found = start(words({"model": model, "low_resolution_training_steps": 20, "lora": 2}))
+    assert list(map(trained, found.model.backbone.blocks)) == [{False, True}, {False}]
     inputs = [inputs_of(loop, found, step) for step in range(50)]
     assert inputs[0][0].equal(channels_first(found.batches[0]["image"]) / 255)
     later = [data.rng(SEED, step, 0, 1).integers(12, 15) for step in range(21, 50)]
@@ -259,10 +317,14 @@ def test_moge_passes_on_its_image_and_varies_the_tokens_after_the_first_steps(lo
 def test_pi3_passes_on_its_options(loop, words, spy):
     options = {"model.train_conf": "true", "conf_freeze": "false", "sky.ckpt": "null"}
     options |= {"conf_target": "exp", "cycle_momentum": "false", "betas": "[0.7,0.8]"}
+    sky = SimpleNamespace(sky=lambda images, _: torch.ones_like(images[:, :, 0], dtype=torch.bool))
+    spy("sky_network", lambda *_: sky)
+    validations = spy("build_validation")
     found = start(words(options))
     losses = spy("total_loss")
     loop.train_step(**found.arguments)
     assert losses[0].weights == found.cfg.loss and losses[0].conf_target == "exp"
+    assert losses[0].batch["sky"].all() and validations[0].sky is sky
     assert {group["betas"] for group in found.optimizers[0].param_groups} == {(0.7, 0.8)}
 
 

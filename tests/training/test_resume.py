@@ -40,6 +40,8 @@ def stop_and_resume(lab, straight, ranks: int, number: int) -> None:
     code = 128 + number if ranks == 1 else 1  # torchrun has its own
     output = lab.run("run", lab.system.validate, {"workers": 1}, signal=stop, code=code, **faults)
     assert "saved at step 3" in output and lab.newest("run") == 3
+    if lab.system.name == "mvdiff":  # a stopped run exports its weights too
+        assert any(lab.folder.glob("run/pipeline/unet/*.safetensors"))
     assert "resumed at step 3" in lab.run("run", lab.system.validate, **faults)
     lab.assert_same_end("run", straight(ranks))
     first, again = samples(straight(ranks)), samples(lab.folder)
