@@ -227,6 +227,7 @@ def test_a_run_in_float16_has_a_loss_scale_and_ends_with_its_schedule(
     length, last = LENGTHS[name]
     options = {"max_steps": 99, "accumulation": 3, "log_every": 4, "save_every": 0}
     options |= {"amp": "fp16", "deterministic": "true"}
+    options |= {"ema": "false"} if SYSTEMS[name].ema else {}
     options |= {} if name == "mvdiff" else {"vis_every": 4}
     assert runs.call(loop.main, *words(length | options)[1:]) == 0
     assert [(it.step, it.total_steps) for it in steps] == [(step, last) for step in range(last)]
@@ -238,6 +239,10 @@ def test_a_run_in_float16_has_a_loss_scale_and_ends_with_its_schedule(
         assert speed_ups[0].dtype == torch.float16  # of its CUDA graphs
     if name == "mvdiff":
         assert torch.float16 in {it.dtype for it in steps[0].frozen.parameters()}
+    if SYSTEMS[name].ema:  # which a longer run may add
+        found = start(words(length | options | {"ema": "true", "steps": 9}))
+        assert found.step == last
+        assert runs.difference(found.ema.state_dict(), found.model.state_dict()) == []
 
 
 # ------------------------------------------------------------------------------ what a step gets
@@ -251,6 +256,19 @@ def inputs_of(loop, found: SimpleNamespace, step: int = 0) -> tuple:
 
 def trained(module: nn.Module) -> set[bool]:
     return {parameter.requires_grad for parameter in module.parameters()}
+
+
+def rebuilt(loop, found: SimpleNamespace, **options) -> nn.Module:
+    """The network of a started run, had it begun with these options."""
+    cfg = deepcopy(found.cfg)
+    cfg.update(options)
+    model = loop.build_model(cfg, {}, found.log)
+    loop.set_training_mode(model, cfg)
+    return model
+
+
+def normalises_by_batch(model: nn.Module) -> bool:
+    return any(it.training for it in model.modules() if isinstance(it, nn.BatchNorm2d))
 
 
 def channels_first(images: torch.Tensor) -> torch.Tensor:
@@ -273,10 +291,10 @@ def test_lbm_passes_on_its_clip_and_its_options(loop, words, spy):
     stages = backbone.layer1, backbone.layer2, backbone.layer3
     assert list(map(trained, stages)) == [{False}, {False}, {True}] and found.model.checkpointing
 
-
-@pytest.mark.parametrize("name", ["lbm"])
-def test_a_rate_of_0_freezes_the_backbone_of_lbm_with_its_statistics(words):
-    model = start(words({"backbone_lr": 0})).model
+    for bn in ("train", None):
+        model = rebuilt(loop, found, trained_stages=None, lora=2, bn=bn)
+        assert normalises_by_batch(model) == (bn == "train")
+    model = rebuilt(loop, found, trained_stages=None, backbone_lr=0)
     assert trained(model.backbone) == {False} and True in trained(model.transformer)
     assert not any(module.training for module in model.backbone.modules())
 
@@ -287,6 +305,8 @@ def test_stereo_passes_on_its_pair_and_its_options(loop, words, spy, monkeypatch
     assert trained(found.model.feature.stem) == trained(found.model.feature.stages) == {False}
     pair = [channels_first(found.batches[0][f"{side}_image"]) for side in ("left", "right")]
     assert runs.difference(inputs_of(loop, found), (*pair, 3)) == []
+    for bn in ("train", "frozen"):
+        assert normalises_by_batch(rebuilt(loop, found, lora=2, bn=bn)) == (bn == "train")
 
     # Two GPUs share their batch statistics, for which they must recompute alike
     monkeypatch.setattr(dist, "world_size", lambda: 2)
@@ -311,6 +331,16 @@ def test_moge_passes_on_its_image_and_varies_the_tokens_after_the_first_steps(lo
     assert inputs[0][0].equal(channels_first(found.batches[0]["image"]) / 255)
     later = [data.rng(SEED, step, 0, 1).integers(12, 15) for step in range(21, 50)]
     assert [tokens for _, tokens in inputs] == 21 * [12] + later and set(later) == {12, 13, 14}
+    assert trained(rebuilt(loop, found, lora=None, freeze_encoder=True).backbone) == {False}
+
+
+@pytest.mark.parametrize(("name", "factor"), [("stereo", 1 / 13), ("moge", 1 / 3)])
+def test_a_later_part_of_a_schedule_counts_its_steps_as_in_the_official_code(loop, factor):
+    """moge's counts from its own start, and stereo's from that of the run."""
+    part = {"type": "LambdaLR", "params": {"lr_lambda": "1 / (1 + epoch)"}}
+    schedule = {"type": "SequentialLR", "params": {"schedulers": [part, part], "milestones": [10]}}
+    cfg = SimpleNamespace(lr_scheduler=schedule)
+    assert loop.lr_factor(12, 100, {"initial_lr": 1.0}, cfg) == pytest.approx(factor)
 
 
 @pytest.mark.parametrize("name", ["pi3"])
@@ -322,7 +352,12 @@ def test_pi3_passes_on_its_options(loop, words, spy):
     validations = spy("build_validation")
     found = start(words(options))
     losses = spy("total_loss")
-    loop.train_step(**found.arguments)
+    found.cfg.loss.metric = 0.5
+    teacher = SimpleNamespace(network=lambda *_: {}, loss=lambda *_: torch.tensor(1e3))
+    with mock.patch.object(found.log, "add") as add:
+        loop.train_step(**found.arguments | {"teacher": teacher})
+    logged = add.call_args_list[0].args[0]
+    assert logged["loss/loss"] > logged["loss/preserved_scale"] == 500
     assert losses[0].weights == found.cfg.loss and losses[0].conf_target == "exp"
     assert losses[0].batch["sky"].all() and validations[0].sky is sky
     assert {group["betas"] for group in found.optimizers[0].param_groups} == {(0.7, 0.8)}
@@ -336,6 +371,7 @@ def test_mvdiff_passes_on_its_options(loop, words, spy):
     pictures, generators = spy("compose"), spy("object_generators")
     losses, each = spy("total_loss"), spy("sample_losses")
     found.skips.so_far = 3
+    found.log.add_batch = mock.Mock()
     with mock.patch("common.optim.update_ema") as update_ema:
         loop.train_step(**found.arguments | {"step": 5})
     assert (pictures[0].clean_normals, pictures[0].clip_resize) == (True, "tensor_noaa")
@@ -346,6 +382,7 @@ def test_mvdiff_passes_on_its_options(loop, words, spy):
             3,
             "paper",
         )
+    assert found.log.add_batch.call_args.args[3].shape == (1,)  # the loss of each object
     for group in found.optimizers[0].param_groups:
         assert (*group["betas"], group["eps"]) == (0.7, 0.8, 1e-5)
     assert update_ema.call_args.args[2] == 3 / 12  # the decay after two steps that were not skipped

@@ -168,7 +168,7 @@ def test_a_worse_validation_after_a_resume_leaves_the_best_weights(lab, straight
 
 
 @pytest.mark.expensive
-@each("lbm")
+@each("lbm", repeated=("stereo", "moge"))  # test_loop.py checks the schedule's length in all five
 def test_more_steps_continue_at_the_rates_of_the_longer_schedule(lab, straight):
     """Not at the 0 where the first one has ended. `straight` has skipped one step."""
     lab.run("run", {"steps": 2, "accumulation": 1})

@@ -263,6 +263,8 @@ class TestTwoRanks:
             assert (saved["step"], saved["skipped"]) == (step, 0)
             assert saved.get("position") == (4 * step if name in BY_EPOCHS else None)
             assert {it["step"].item() for it in saved["optimizers"][0]["state"].values()} == {step}
+        before, after = (runs.checkpoint(first.workspace, step) for step in (1, 2))
+        assert runs.difference(before, after | {"model": before["model"], "step": 1}) == []
 
     @pytest.mark.expensive
     @pytest.mark.parametrize("name", one_of(LOOPS, "moge.train"))
