@@ -250,7 +250,8 @@ class TestTwoRanks:
     def test_both_go_on_where_they_were(self, name, run):
         """With the weights, moments and samples that follow, and without the loaded checkpoint."""
         first = run("two_ranks")
-        assert "resumed at step 1" in runs.log_of(first.workspace)
+        log = runs.log_of(first.workspace)
+        assert "resumed at step 1" in log and runs.parts_table(log)[0][3] == "loaded from step 1"
         stride = pi3.dataset.STEP_STRIDE if name == "pi3.train" else 4
         for rank in (0, 1):
             steps = run("two_ranks", rank).steps
