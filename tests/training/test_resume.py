@@ -40,6 +40,8 @@ def stop_and_resume(lab, straight, ranks: int, number: int) -> None:
     code = 128 + number if ranks == 1 else 1  # torchrun has its own
     output = lab.run("run", lab.system.validate, {"workers": 1}, signal=stop, code=code, **faults)
     assert "saved at step 3" in output and lab.newest("run") == 3
+    if lab.system.name == "mvdiff":  # a stopped run exports its weights too
+        assert any(lab.folder.glob("run/pipeline/unet/*.safetensors"))
     assert "resumed at step 3" in lab.run("run", lab.system.validate, **faults)
     lab.assert_same_end("run", straight(ranks))
     first, again = samples(straight(ranks)), samples(lab.folder)
@@ -166,7 +168,7 @@ def test_a_worse_validation_after_a_resume_leaves_the_best_weights(lab, straight
 
 
 @pytest.mark.expensive
-@each("lbm")
+@each("lbm", repeated=("stereo", "moge"))  # test_loop.py checks the schedule's length in all five
 def test_more_steps_continue_at_the_rates_of_the_longer_schedule(lab, straight):
     """Not at the 0 where the first one has ended. `straight` has skipped one step."""
     lab.run("run", {"steps": 2, "accumulation": 1})
