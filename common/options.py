@@ -20,8 +20,9 @@ from typing import Any
 
 import yaml
 
-from . import checkpoint, config, system
+from . import config, system
 from .config import MISSING, Config, find, flatten, is_in
+from .tensors import load_torch
 
 INCLUDED = ("small", "base")  # the included models, for which own.yaml has sections
 _PROJECT = Path(__file__).resolve().parents[1]
@@ -69,7 +70,6 @@ TYPED = "the command line"  # as the source of an option
 # Options of all five trainers for which null means never, none or off
 NULLABLE = ("*_every", "keep_last", "grad_clip", "patience", "timeout", "max_bad_steps")
 NULLABLE += ("data.replay",)
-_NEW = ("latest", "none", None, False)  # values of `checkpoint` that name no other run
 
 
 @dataclass(frozen=True)
@@ -186,14 +186,21 @@ def yield_to(cfg: Options, switch: str, *keys: str) -> None:
             cfg.assign(switch, False, given.file)
 
 
+def _is_resumed(cfg: Options) -> bool:
+    """Whether the command may continue a run, which has to repeat its options as they were."""
+    names_run = cfg.get("checkpoint") not in ("latest", "none", None, False)
+    return names_run or Path(cfg.workspace or "", "checkpoint").is_dir()
+
+
 def refuse_adapted(cfg: Options, switch: str, keys: Sequence[str], meant: Sequence[Any]) -> None:
     """Raises ValueError in a new run if one file sets both `switch` and a size that it overrides.
 
     keys: as for `yield_to`. meant: the sizes that own.yaml leaves to `switch` on purpose.
     """
     option = cfg.last_given(switch)
-    is_resumed = Path(cfg.workspace, "checkpoint").is_dir() or cfg.checkpoint not in _NEW
-    if not (find(cfg, switch) and option and option.file) or is_of_run(option.file) or is_resumed:
+    if not (find(cfg, switch) and option and option.file):
+        return
+    if is_of_run(option.file) or _is_resumed(cfg):
         return
     for given in [it for it in cfg.given if it.file == option.file]:
         for key, value in flatten({given.key: given.value}, lists=True).items():
@@ -430,13 +437,12 @@ def _locate(text: str, schema: Schema) -> Path:
 
 def _follow_run(file: Path, tree: Config) -> None:
     """A run's config.yaml names the folder that it is in now, unless its `workspace` was edited."""
-    folder = file.with_name("checkpoint")
-    steps = checkpoint.steps_in(folder) if is_of_run(file) else []
-    if not steps or Path(str(tree.get("workspace"))).resolve() == file.parent.resolve():
+    saved = sorted(file.parent.glob("checkpoint/*_optimizer.pt")) if is_of_run(file) else []
+    if not saved or Path(str(tree.get("workspace"))).resolve() == file.parent.resolve():
         return
-    with suppress(checkpoint.Damaged):
-        saved = checkpoint.read(checkpoint.files_of(folder, steps[-1])[2], verify=False)
-        if find(saved, "run.options.workspace") not in (MISSING, tree.get("workspace")):
+    with suppress(Exception):  # a damaged file can raise anything; the resume reports it
+        stored = find(load_torch(saved[-1]), "run.options.workspace")
+        if stored not in (MISSING, tree.get("workspace")):
             return
     tree.workspace = str(file.parent)
 
@@ -536,11 +542,7 @@ def _replaces(cfg: Options, section: str, part: dict[str, Any]) -> bool:
 def _take(cfg: Options, name: str, value: Any, file: Path | None, aliases: _Aliases) -> None:
     """Sets an option of a file or of the command line, and records it in `cfg.given`."""
     listed = name if name in aliases else f"{name.partition('.')[0]}.*"
-    usual = aliases.get(listed, "")
-    if not isinstance(usual, str):
-        if usual and value is not None and value not in usual:
-            fault = f"only {name}={config.as_json(usual[0])} is implemented"
-            raise ValueError(f"{fault}, not {config.as_json(value)}: remove the option")
+    if not isinstance(aliases.get(listed, ""), str):
         cfg.ignored[name] = value
         return
     name, value = cfg.schema.convert(_key_of(name, aliases), value)
@@ -590,6 +592,11 @@ def _check(cfg: Options) -> None:
         is_fraction = _is_among(key, ("max_bad_fraction", "ema_decay", *schema.fractions))
         if is_fraction and isinstance(value, int | float) and value > 1:
             raise ValueError(f"{key} must be between 0 and 1, not {value}")
+    aliases = _aliases(schema) if cfg.ignored and not _is_resumed(cfg) else {}
+    for name, value in cfg.ignored.items():
+        if (usual := aliases.get(name)) and value is not None and value not in usual:
+            fault = f"only {name}={config.as_json(usual[0])} is implemented"
+            raise ValueError(f"{fault}, not {config.as_json(value)}: remove the option")
     if cfg.get("seed", 0) >= 2**64:
         raise ValueError(f"seed must be below 2**64, not {cfg.seed}")
 

@@ -267,6 +267,8 @@ def about_weights(
 def save_loaded(model: nn.Module, path: str | Path, locate: _Locate) -> None:
     """Writes a model from `load_model` with its arguments, settings and licences. See `loaded`."""
     model = loaded(model)
+    if Path(path).is_dir() or Path(path).with_name("latest.pt").is_file():
+        raise ValueError(f"{path} is a folder, or among a run's checkpoints: choose another file")
     about = {"config": model.arguments, "inference": getattr(model, "inference_settings", {})}
     about["provenance"] = {"origins": _trace(model.source, locate)}
     weights = {
@@ -277,6 +279,11 @@ def save_loaded(model: nn.Module, path: str | Path, locate: _Locate) -> None:
         return
     with replacing(Path(path)) as new:
         torch.save({"model": weights} | plain(about), new)
+
+
+def absolute(name: str | Path) -> str:
+    """A name of weights that means the same after a change of the working directory."""
+    return os.path.abspath(name) if os.path.exists(re.sub(r":\d+$", "", str(name))) else str(name)
 
 
 def loaded(model: Any) -> Any:

@@ -338,7 +338,9 @@ class RunData:
         earlier = overlap.read_trained(start, self._say) if dist.is_main() else set()
         where = "before this resume" if start == folder else f"in {start}"
         for name, held_out in self._held_out.items():
-            dist.first(partial(self._judge, held_out, earlier, where))
+            # To measure forgetting, the reference may well be what the initial weights have learnt
+            before = earlier if name == "held_out" else set()
+            dist.first(partial(self._judge, held_out, before, where))
             places = dist.gather(held_out.places())[0]
             if any(places):
                 setattr(self, name, self._without(getattr(self, name), places) or ())

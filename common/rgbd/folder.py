@@ -238,8 +238,9 @@ def check_unit(folder: Path, depths: list[Path], camera: Camera, depth_scale: fl
     if scale := depth_scale or camera.depth_scale:
         if default != 1 and not depth_scale and 0 < scale <= 1:
             fault = f"the camera file has depth_scale {scale:g}, but the depth is in whole numbers"
-            remedy = f"pass --depth_scale {1000 / scale:g} if a unit is {scale:g} mm, as in BOP"
-            raise ValueError(f"{folder}: {fault}: {remedy}, or {1 / scale:g} if it is {scale:g} m")
+            remedy = f"pass --depth_scale {1 / scale:.10g} if a unit is {scale:g} m"
+            remedy += f", or {1000 / scale:.10g} if it is {scale:g} mm, as in BOP"
+            raise ValueError(f"{folder}: {fault}: {remedy}")
         if default != 1 or scale < 0:  # floats may be kilometres
             check_scale(scale)
         return

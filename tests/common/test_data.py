@@ -337,6 +337,9 @@ def test_killed_worker_ends_with_a_clear_message(monkeypatch):
     # How often torch looks after its workers: every 5 s
     iterator = torch.utils.data.dataloader._MultiProcessingDataLoaderIter
     monkeypatch.setattr(iterator._try_get_data, "__defaults__", (0.2,))
+    # As in a training: PyTorch's handler would raise at any moment, also in this loop
+    monkeypatch.setattr("torch.utils.data._utils.signal_handling._SIGCHLD_handler_set", True)
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     seen = 0
     with pytest.raises(RuntimeError, match=r"(?s)data worker.*`workers` \(now 2\)"):
         for _ in data.loader(data.Guarded(die), ([p] for p in range(100)), 2):

@@ -76,6 +76,19 @@ def test_another_workspace_takes_no_best_weights_of_later_steps(train):
     assert weight_in("next") == outcome.weights[3] and not Path("next/earlier_1").exists()
 
 
+def test_the_step_that_another_workspace_continues_can_be_its_best(train):
+    first = train(lr=0.1, keep_last=0)
+    train(lr=3.0, checkpoint="run:2", workspace="next", max_steps=3)
+    assert weight_in("next") == first.weights[2]
+
+
+def test_parts_whose_weights_the_user_has_moved_stay(train):
+    train(max_steps=4)
+    Path("run/checkpoint/00000004.pt").rename("mine.pt")
+    train(max_steps=3)
+    assert Path("run/checkpoint/00000004_optimizer.pt").exists()
+
+
 @pytest.mark.parametrize("move", [shutil.move, shutil.copytree])
 def test_a_config_follows_its_run(train, home, move):
     train(max_steps=2)

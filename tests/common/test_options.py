@@ -438,13 +438,16 @@ def test_a_size_beside_match_aspect_is_refused_in_a_new_run(name, key, size, fil
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_an_official_key_passes_only_with_the_value_that_is_implemented(name, file):
+def test_an_official_key_passes_only_with_the_value_that_is_implemented(name, file, tmp_path):
     aliases = config.flatten(config.read(ROOT / name / "configs" / "aliases.yaml"))
     fixed = {alias: it[0] for alias, it in aliases.items() if isinstance(it, list)}
     assert parse_for(name, file(config.as_json(fixed))) == parse_for(name)
     for alias in fixed:
         with pytest.raises(ValueError, match=f"only {alias}=.* is implemented"):
             parse_for(name, file(f"{alias}: other"))
+    (tmp_path / "checkpoint").mkdir()  # a run that has begun with it goes on
+    others = file(config.as_json(dict.fromkeys(fixed, "other")))
+    assert parse_for(name, others, f"workspace={tmp_path}").ignored.keys() == fixed.keys()
 
 
 @pytest.mark.parametrize(

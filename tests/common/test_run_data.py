@@ -25,7 +25,9 @@ def describe(home: Path, paths: dict[str, str], *words: str, is_new: bool = True
         listed = [f"{letter}.png" for letter in letters].copy
         sets.opened.append(Opened(role, None, listed, listed, role))
     log = Logger(home)
+    sets.hold_out(None, list, ("", "", None))
     sets.describe(log, is_new)
+    sets.track_training(None, home)
     return log.early_lines
 
 

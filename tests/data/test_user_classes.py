@@ -120,7 +120,7 @@ def test_a_value_that_cannot_be_meant_gets_one_warning(write, capsys, open_set, 
         (UserClass, "[frame(intrinsics=[0.9, 1.2, 40, 30])] * 2", "not normalised"),
         (UserClass, "[frame(intrinsics=np.eye(4))] * 2", r"\(4, 4\), expected \(3, 3\)"),
         (ClassInstances, "frame(intrinsics=[[1, 0, 40], [0, 1, 30], [0, 0, 1]])", "170 degrees"),
-        (ClassClips, "clip(valid=np.ones((5, 2)))", "'valid_mask' or 'known'"),
+        (ClassClips, "clip(valid=np.ones(2))", "reserved batch key"),
     ],
 )
 def test_mistakes(write, open_set, item, said):

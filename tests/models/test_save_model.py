@@ -54,3 +54,23 @@ def test_a_training_starts_from_a_saved_model(name, tmp_path, tmp_path_factory):
 def test_a_model_that_was_not_loaded_is_refused(tmp_path):
     with pytest.raises(ValueError, match="from load_model"):
         import_module("lbm.weights").save_model(torch.nn.Linear(1, 1), tmp_path / "mine.pt")
+
+
+def test_a_runs_checkpoint_is_not_replaced(tmp_path):
+    (tmp_path / "latest.pt").touch()
+    with pytest.raises(ValueError, match="a run's checkpoints"):
+        import_module("lbm.weights").save_model(changed("lbm"), tmp_path / "best.pt")
+
+
+@pytest.mark.parametrize("name, file", [("lbm", "a.pt"), ("mvdiff", "a")])
+def test_the_working_directory_may_change(name, file, tmp_path, monkeypatch):
+    weights = import_module(f"{name}.weights")
+    monkeypatch.chdir(tmp_path)
+    weights.save_model(changed(name), file)
+    model = weights.load_model(file)
+    (tmp_path / "other").mkdir()
+    monkeypatch.chdir("other")
+    weights.save_model(model, file)
+    assert "`small`" in str(
+        of_weights(file, getattr(weights, "file_of", None) or weights.folder_of)
+    )

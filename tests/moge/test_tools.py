@@ -187,7 +187,7 @@ def test_the_unit_of_a_kinect_is_offered_and_that_of_another_camera_taken(steps,
         room(tmp_path / "room", values=stored),
         tmp_path / "out",
     )
-    assert re.findall(r"--depth_scale (\d+)", script(*command, code=2)) == ["5000"]
+    assert re.findall(r"--depth_scale (\d+)", script(*command, code=2)) == ["5000", "1000"]
     median = re.search(r"median depth ([\d.]+)", script(*command, "--depth_scale", unit))
     assert float(median[1]) == pytest.approx(np.median(metres), rel=0.05)
 

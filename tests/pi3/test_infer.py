@@ -254,7 +254,7 @@ def wall_conditions(folder, is_rotated=False, **more):
 
 
 def test_conditions_refuse_metres_per_unit(tmp_path):
-    with pytest.raises(ValueError, match="depth_scale is 1000"):
+    with pytest.raises(ValueError, match="--depth_scale 1000 if"):
         wall_conditions(tmp_path, depth_scale=0.001)
 
 

@@ -33,9 +33,14 @@ def add(host, lines: str) -> None:
     script.write_text(script.read_text().replace("if __name__ ==", f"{lines}\nif __name__ =="))
 
 
-def test_added_imports_get_the_hosts_modules_and_ours_keep_ours(host):
+@pytest.mark.expensive
+@pytest.mark.parametrize("name", ["train", "my_copy"])
+def test_added_imports_get_the_hosts_modules_and_ours_keep_ours(host, name):
     add(host, ADDED)
-    output = subprocess.check_output([sys.executable, "-c", "import vendor.depth.train"], cwd=host)
+    (host / "vendor/depth/train.py").rename(host / "vendor/depth" / f"{name}.py")
+    output = subprocess.check_output(
+        [sys.executable, "-c", f"import vendor.depth.{name}"], cwd=host
+    )
     ours = ["vendor.common.data", "vendor.common.optim", "vendor.common.log"]
     assert output.decode().split() == ["my_config", "my_data", "my_log", *ours]
 

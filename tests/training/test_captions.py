@@ -7,6 +7,7 @@ import torch
 import lbm.draw
 import moge.draw
 import pi3.draw
+import stereo.draw
 from common import draw
 from moge.weights import load_model
 
@@ -39,7 +40,11 @@ def test_lbm_names_rows_and_frames(captions):
 def test_pi3_names_rows_and_views(captions):
     batch = {"images": torch.zeros(1, 2, 8, 8, 3, dtype=torch.uint8)}
     batch["depth"] = torch.ones(1, 2, 8, 8)
-    pi3.draw.draw_batch(batch, {"local_points": torch.ones(1, 2, 8, 8, 3)})
+    batch["depth"][0, :, 4:] = 5
+    in_centimetres = 100 * batch["depth"][..., None].expand(1, 2, 8, 8, 3)
+    pi3.draw.draw_batch(batch, {"local_points": in_centimetres})
+    scales, captions = captions[:4], captions[4:]
+    assert scales == ["5", "1", "500", "100"]  # far and near
     rows = ("image", "true depth", "depth")
     assert " ".join(captions) == " ".join(f"{row} view {view}" for row in rows for view in (0, 1))
 
@@ -49,8 +54,15 @@ def test_moge_names_its_columns(captions, tmp_path):
     sample["name"] = "set/7"
     image, _ = moge.draw.draw_predictions(load_model("small"), [sample], tmp_path)
     columns = ["image", "ground truth", "depth", "normals", "error", "mask"]
-    assert captions == ["0", "25 %", "set/7", *columns]
+    assert captions[:2] == ["1", "1"] and float(captions[2]) != 1  # each depth in its own unit
+    assert captions[4:] == ["0", "25 %", "set/7", *columns]
     assert image.shape == (3 * 59 + 256, 6 * 260 - 4, 3)
+
+
+def test_stereo_gives_the_range_of_its_colours(captions):
+    truth = np.repeat([[8.0, 40.0]], 50, 0)
+    stereo.draw.both_disparities(truth, 2 * truth)
+    assert captions == 2 * ["8", "40 px"]
 
 
 @pytest.mark.parametrize("width", [400, 4000])

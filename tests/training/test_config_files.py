@@ -152,7 +152,6 @@ def official(tmp_path, capsys):
     "system, key, usual, other",
     [
         ("lbm", "stride", 4, 8),
-        ("lbm", "val_vis_delta", 0.8, 0.3),
         ("stereo", "model.n_downsample", 2, 3),
         ("stereo", "model.feature_type", "dinov2", "resnet"),
         ("pi3", "model.pos_type", "rope100", "rope50"),
@@ -161,16 +160,18 @@ def official(tmp_path, capsys):
         ("mvdiff", "revision", None, "fp16"),
     ],
 )
-def test_an_official_key_that_is_ignored_is_named(official, system, key, usual, other):
-    expected, _ = official(system, key, usual)
-    cfg, (line,) = official(system, key, other)
-    assert key in line and cfg == expected
+def test_an_official_key_with_another_value_is_refused(official, system, key, usual, other):
+    _, (line,) = official(system, key, usual)
+    assert key in line
+    with pytest.raises(ValueError, match=f"only {key}="):
+        official(system, key, other)
 
 
 @pytest.mark.parametrize(
     "system, key, value, ours, expected",
     [
         ("mvdiff", "train_dataset.img_wh", [512, 512], "data.resolution", 512),
+        ("lbm", "val_vis_delta", 0.3, "model.visibility_threshold", 0.3),
         ("lbm", "augmentation", False, "data.augment", False),
         ("lbm", "val_memory_size", 7, "val.memory_size", 7),
         ("pi3", "train.resolution", [[112, 84]], "data.resolution", [112, 84]),

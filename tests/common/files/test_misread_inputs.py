@@ -1,6 +1,7 @@
 """Files that would be read wrongly are refused, and ordinary ones of the same kinds are not."""
 
 import av
+import cv2
 import numpy as np
 import pytest
 import tifffile
@@ -53,6 +54,9 @@ def test_a_stack_is_refused_and_a_thumbnail_is_not(tmp_path):
     for read in (decode, lambda path: list(read_video(path))):
         with pytest.raises(ValueError, match="stack of pages"):
             read(path)
+    cv2.imwritemulti(str(path), list(NOISE[:3]))  # which marks each as a page
+    with pytest.raises(ValueError, match="stack of pages"):
+        decode(path)
     tifffile.imwrite(path, NOISE[0])
     tifffile.imwrite(path, NOISE[0, ::2, ::2], append=True)
     assert (decode(path) == NOISE[0]).all()
@@ -93,7 +97,7 @@ def test_floats_of_over_100_need_a_unit(tmp_path):
     assert not check(tmp_path, depth, typed=1) and not check(tmp_path, depth, in_file=1)
 
 
-@pytest.mark.parametrize("scale, offers", [(1, ("1000", "1")), (0.1, ("10000", "10"))])
+@pytest.mark.parametrize("scale, offers", [(1, ("1", "1000")), (0.1, ("10", "10000"))])
 def test_a_camera_files_unit_of_a_metre_or_more_names_both_readings(scale, offers, tmp_path):
     depth = 400 + NOISE[0, ..., 0].astype(np.uint16)
     line = check(tmp_path, depth, in_file=scale)
