@@ -2,17 +2,18 @@
 
 Each trainer defines its compiled regions in FOLDER/training/compiling.py.
 
-A region that fails to compile runs eagerly.
+With `compile: auto`, a region that fails to compile runs eagerly. With `true`, that is an error.
 """
 
 import logging
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 import torch
 
 from . import scope
+from .errors import Failure
 
 _LIMIT = "torch._dynamo hit config."  # how Dynamo's warning about too many graphs begins
 
@@ -26,6 +27,19 @@ def is_wanted(cfg: Any, model: torch.nn.Module, steps: float, least: int = 2000)
     if cfg.compile != "auto":
         return cfg.compile in (True, "on")
     return next(model.parameters()).is_cuda and steps >= least and not cfg.deterministic
+
+
+def begin(cfg: Any, tell: Callable[[str], None]) -> bool:
+    """Prepares torch.compile, and returns whether it can be used. tell: gets what `auto` skips."""
+    if cfg.compile != "auto":
+        return can_compile(refuse)
+    if is_usable := can_compile(tell):
+        report_failures(tell)
+    return is_usable
+
+
+def refuse(line: str) -> NoReturn:
+    raise Failure(f"{line}: pass compile=false")
 
 
 def use_dynamic_sizes() -> None:

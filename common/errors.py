@@ -2,8 +2,8 @@
 
 - ValueError and OSError are shown as one line, `error: text`: name the file or option, and the
   remedy.
-- From model.py, loss.py, metrics.py or nets/, or for a file that Python cannot open, the line ends
-  with the location, as in (lbm/loss.py:45), because the cause may be a bug.
+- From train.py, model.py, loss.py, metrics.py or nets/, or for a file that Python cannot open, the
+  line ends with the location, as in (lbm/loss.py:45), because the cause may be a bug.
 - `dist.Failure` is one line too: the run cannot continue, although command and code are right.
 - Anything else shows its traceback.
 
@@ -33,6 +33,7 @@ from . import watch
 LOST = re.compile("(closed|reset) by peer|remote process exited|Broken pipe")
 _NOT_DETERMINISTIC = re.compile(r"(.+) does not have a deterministic implementation")
 NOT_FINITE = "the prediction is not finite: check the weights, or try --amp bf16 or --amp off"
+_EDITED = ("train.py", "model.py", "loss.py", "metrics.py")  # the files that users change most
 ROOT = Path(__file__).resolve().parents[1]  # of the repository, or of the installed package
 _STANDARD_LIBRARY = os.path.dirname(os.__file__)
 # One flag per source location whose traceback was printed, in memory shared with forked workers
@@ -76,7 +77,7 @@ def message_for(error: Exception) -> str | None:
     """Returns a one-line message for the user, or None if `error` is a bug.
 
     A Failure, and a ValueError or OSError raised by this project, already have such a message. An
-    OSError raised by Python, or a ValueError from a network, loss or metric, may be a user error or
+    OSError raised by Python, or a ValueError from a file that users edit, may be a user error or
     a bug, so its message ends with the source location, (FILE:LINE).
     """
     if isinstance(error, Failure):
@@ -92,8 +93,7 @@ def message_for(error: Exception) -> str | None:
     if not isinstance(error, OSError) and not (raised and isinstance(error, ValueError)):
         return None
     path = Path(own[-1].filename).resolve()
-    of_network = path.parent.name == "nets" or path.name in ("model.py", "loss.py", "metrics.py")
-    if raised and not of_network:
+    if raised and not (path.parent.name == "nets" or path.name in _EDITED):
         return str(error)
     return f"{error} ({path.relative_to(ROOT).as_posix()}:{own[-1].lineno})"
 

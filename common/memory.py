@@ -1,4 +1,4 @@
-"""Free memory, so that a command can decide what fits, and what to try when it runs out."""
+"""Free memory, so that a command can decide what fits."""
 
 import math
 import re
@@ -6,9 +6,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from . import system
-from .config import MISSING, Config, find
-from .errors import is_exhausted
-from .ranks import world_size
 
 if TYPE_CHECKING:
     import torch
@@ -36,14 +33,6 @@ def free_ram() -> float:
     return max(free, 0)
 
 
-def add_advice(error: Exception, advice: str) -> None:
-    """Appends a line to PyTorch's out-of-memory error, unless it has one. Its type stays."""
-    is_open = len(error.args) == 1 and not hasattr(error, "has_advice")
-    if advice and is_open and is_exhausted(error):
-        error.args = (f"{str(error).rstrip()}\n{advice}",)
-        vars(error)["has_advice"] = True
-
-
 def control_groups() -> list[Path]:
     """Returns the folders of the nested cgroups whose limits apply to this process."""
     folders = []
@@ -67,63 +56,3 @@ def _text_of(path: Path) -> str:
         return path.read_text(encoding="utf-8")
     except OSError:
         return ""
-
-
-# ------------------------------------------------------------------------------ out of memory
-
-# A trainer's option for the size of its samples is the first of these that its config sets
-_SIZES = ("data.frames", "model.num_tokens_range", "data.image_sizes", "data.resolution")
-_SIZES += ("data.pixel_count_range", "data.area_range")
-_VALIDATION = ("batch_size", "image_num", "resolution", "memory_size")  # keys of `val`
-
-
-def for_run(cfg: Config, phase: str) -> str:
-    """Returns the advice for a run that was in this phase, see watch.py."""
-    if phase.startswith(("valid", "evaluate", "table")):
-        return for_validation(cfg)
-    return for_step(cfg)
-
-
-def for_step(cfg: Config) -> str:
-    """Returns a line with the first three remedies that the run does not use yet."""
-    is_pi3 = "num_dec_blk_to_checkpoint" in cfg
-    remedies = []
-    may_keep = cfg.get("checkpointing") == "auto" and "cuda_graphs" in cfg  # as lbm mostly does
-    if may_keep or cfg.get("checkpointing") not in (True, "on", "auto", "features"):
-        graphs = " with cuda_graphs=false" if cfg.get("cuda_graphs") else ""
-        remedies.append(f"checkpointing=true{graphs}")
-    remedies += _for_pi3(cfg) if is_pi3 else []
-    if cfg.batch_size > (cfg.data.image_num_range[0] if is_pi3 else 1):
-        remedies.append(f"a batch_size below {cfg.batch_size} with more accumulation")
-    if cfg.get("amp") in (False, "off"):
-        remedies.append("amp=bf16" if is_pi3 else "amp=fp16")  # FSDP refuses fp16
-    sizes = [key for key in _SIZES if find(cfg, key) not in (MISSING, None)]
-    remedies += [f"smaller samples ({key})" for key in sizes[:1]]
-    line = f"Out of memory in training: try {', then '.join(remedies[:3])} (docs/planning.md)"
-    if cfg.get("checkpointing") == "auto" and not may_keep:
-        line += ". If the log says that checkpointing is off, turn it on first"
-    return line
-
-
-def _for_pi3(cfg: Config) -> list[str]:
-    remedies = []
-    recomputed = cfg.num_dec_blk_to_checkpoint  # if set, it overrides the other option
-    trains_decoder = not (cfg.model.train_conf and cfg.conf_freeze)
-    if trains_decoder and recomputed is None and cfg.model.num_dec_blk_not_to_checkpoint != 0:
-        remedies.append("model.num_dec_blk_not_to_checkpoint=0")
-    if trains_decoder and recomputed is not None and recomputed < cfg.model.dec_depth:
-        remedies.append(f"num_dec_blk_to_checkpoint={cfg.model.dec_depth}")
-    if not cfg.model.checkpoint_heads:
-        remedies.append("model.checkpoint_heads=true")
-    if cfg.parallel == "ddp" and world_size() > 1 and cfg.amp != "fp16":
-        remedies.append("parallel=fsdp")
-    return remedies
-
-
-def for_validation(cfg: Config) -> str:
-    """Returns a line with the options that limit the memory of a validation."""
-    remedy = "smaller or shorter validation samples"
-    keys = [f"val.{key}" for key in _VALIDATION if key in cfg.val]
-    if keys:
-        remedy = f"a smaller {' or '.join(keys)}"
-    return f"Out of memory in validation: try {remedy}, or turn it off with --val off"

@@ -25,27 +25,7 @@ from .config import MISSING, Config, find, flatten, is_in
 from .tensors import load_torch
 
 INCLUDED = ("small", "base")  # the included models, for which own.yaml has sections
-_PROJECT = Path(__file__).resolve().parents[1]
-_IN_ALL = "default.yaml own.yaml tiny.yaml small.yaml base.yaml"
-_OTHERS = {
-    "lbm": "base_resnet.yaml",
-    "stereo": "iterations.yaml mix.yaml sceneflow.yaml stereo_v1.json",
-    "moge": "base_encoder.yaml base_lora.yaml public.yaml v1.json v2.json",
-    "pi3": "base_lora.yaml overfit.yaml tiny_x.yaml train_pi3_conf.yaml train_pi3_highres.yaml"
-    " train_pi3_lowres.yaml train_pi3x.yaml",
-    "mvdiff": "image.yaml joint.yaml variation.yaml",
-}
-
-
-def is_shipped(file: Path | None) -> bool:
-    """Whether a file is one of the project's recipes, which an upgrade may change."""
-    if file is None:
-        return False
-    folder = file.resolve().parent
-    if folder.name != "configs" or folder.parent.parent != _PROJECT:
-        return False
-    others = _OTHERS.get(folder.parent.name, " ".join(_OTHERS.values()))  # it may be renamed
-    return file.resolve().name in f"{_IN_ALL} {others}".split()
+_IN_ALL = "default.yaml own.yaml tiny.yaml small.yaml base.yaml"  # recipes of every trainer
 
 
 def is_of_run(file: Path) -> bool:
@@ -56,7 +36,7 @@ def is_of_run(file: Path) -> bool:
 def shipped_values(schema: "Schema") -> list[tuple[str, Any]]:
     """(dotted key, value) of all that the project's recipes set, in any of their sections."""
     values = []
-    for file in filter(is_shipped, schema.defaults.parent.iterdir()):
+    for file in filter(schema.is_shipped, schema.defaults.parent.iterdir()):
         tree = config.read(file)
         for preset in INCLUDED:
             for option in _merge(schema, {file: tree}, (), preset, has_lora=True).given:
@@ -89,10 +69,38 @@ class Schema:
     fractions: Sequence[str] = ()  # patterns of the numbers that must be at most 1
     required: Callable[["Options"], Iterable[str]] = lambda cfg: ()  # others that cannot be null
 
+    # Patterns of options, in addition to those that all trainers have. Paths and names, which stay
+    # as written and may differ between machines:
+    names: Sequence[str] = ()
+    optional: Sequence[str] = ()  # names that `off` unsets
+    lists: Sequence[str] = ()  # optional names, of which there may be several
+    # What a resumed run may change:
+    harmless: Sequence[str] = ()  # without effect on the trained weights
+    adjustable: Sequence[str] = ()  # under `model`, but shaping no weight
+    per_launch: Sequence[str] = ()  # never taken from a checkpoint; no patterns
+    per_node: Sequence[str] = ()  # may differ between the machines of one run
+    recipes: str = ""  # the project's further files in configs/, which an upgrade may change
+
     # "small", "base" or "none": the included model that initial weights descend from
     ancestor_of: Callable[[str], str] = lambda name: "none"
     # (name, value) in our form, where the official trainer writes a value differently
     convert: Callable[[str, Any], tuple[str, Any]] = lambda name, value: (name, value)
+
+    def is_shipped(self, file: Path) -> bool:
+        """Whether a file is one of the project's recipes, and not the user's."""
+        file = file.resolve()
+        is_beside = file.parent == self.defaults.resolve().parent
+        return is_beside and file.name in f"{_IN_ALL} {self.recipes}".split()
+
+    def takes_name(self, key: str) -> bool:
+        items = [f"{pattern}.*" for pattern in (*_LISTS, *self.lists)]
+        return self.is_optional(key) or _is_among(key, [*_NAMES, *self.names, *items])
+
+    def is_optional(self, key: str) -> bool:
+        return self.takes_list(key) or _is_among(key, [*_OPTIONAL, *self.optional])
+
+    def takes_list(self, key: str) -> bool:
+        return _is_among(key, [*_LISTS, *self.lists])
 
 
 @dataclass(frozen=True, eq=False)
@@ -135,7 +143,7 @@ class Options(Config):
     def is_chosen(self, key: str) -> bool:
         """Whether the command line or a file of the user's sets `key`, and not one of ours."""
         source = source_of(self.sources, key)
-        return source is not None and (source == TYPED or not is_shipped(Path(source)))
+        return source is not None and (source == TYPED or not self.schema.is_shipped(Path(source)))
 
     def assign(self, key: str, value: Any, file: Path | None) -> None:
         """Sets an option for `file`, or the command line. Raises ValueError for a wrong type."""
@@ -221,52 +229,34 @@ OptionOf = Callable[[str], str]  # maps a dotted key in a YAML document to the o
 _STRING = "tag:yaml.org,2002:str"
 _NULL = ("", "~", "null", "Null", "NULL")
 _OFF = ("off", "false", "no", "[]")
-# pi3's data sets. A wildcard would also match the options that users add, such as data.noise.depth
-_SETS = ("tartanair", "scannet", "co3d", "wai", "vggt_omega", "sintel", "seven_scenes", "nrgbd")
-_SETS += ("dtu", "eth3d", "re10k", "hypersim", "folder")
-_PUBLIC = ("data.wai", "data.vggt_omega")
-# Options that also accept a list of names
-_LISTS = ("init_allow", "lora_layers", "trainable_modules", *(f"{it}.masks" for it in _PUBLIC))
-_LISTS += ("*datasets.*.exclude", "*datasets.*.index")
-# Options that can be turned off
-_OPTIONAL = ("init", "checkpoint", "backbone_weights", "encoder_weights", "resnet18")
-_OPTIONAL += ("vit_checkpoint", "cnn_checkpoint", "vggt_path", "sky.ckpt", "parts.*")
-_OPTIONAL += ("remote_cache", "data.cache", "data.object_list", "data.invalid_list")
-_OPTIONAL += ("val", "val.root", "val.keep", "val.pictures", "data.*.root", "data.*.test_root")
-_OPTIONAL += ("data.exclude", *(f"data.{name}.exclude" for name in _SETS), *_LISTS)
-_OPTIONAL += tuple(f"{it}.{key}" for it in _PUBLIC for key in ("scenes", "test_scenes"))
-_OTHER_NAMES = ("workspace", "name", "data", "data.root", "data.replay_from")
-_OTHER_NAMES += ("data.folder.camera", "data.wai.depth")
-_OTHER_NAMES += tuple(f"*datasets.*.{key}" for key in ("path", "name", "split", "depth"))
-_OTHER_NAMES += tuple(f"{key}.*" for key in _LISTS)
+# Of all trainers: see `Schema`
+_NAMES = ("workspace", "name", "data", "data.root", "data.replay_from")
+_OPTIONAL = ("init", "checkpoint", "remote_cache", "val", "val.root", "val.keep")
+_OPTIONAL += ("data.exclude", "data.*.root")
+_LISTS = ("init_allow", "lora_layers")
+# In an option that no table lists, these are names too, as no one writes a number that way
+_LIKE_NAME = re.compile(r"0\d+|(?!\d{1,3}(_\d{3})+$)\d+(_\d+)+")
 
 
-def takes_name(key: str) -> bool:
-    return _is_among(key, (*_OPTIONAL, *_OTHER_NAMES))
-
-
-def takes_list(key: str) -> bool:
-    return _is_among(key, _LISTS)
-
-
-def value_of(key: str, text: str) -> str | bool | None:
+def value_of(schema: Schema, key: str, text: str) -> str | bool | None:
     """Returns `text` unchanged, or None for null, or False if it turns off an optional `key`."""
     if text in _NULL:
         return None
     is_off = text.lower() in _OFF or (text == "0" and key.endswith("cache"))
-    if is_off and _is_among(key, _OPTIONAL):
+    if is_off and schema.is_optional(key):
         return False
     return text
 
 
-def keep_as_written(root: yaml.Node, option_of: OptionOf) -> None:
+def keep_as_written(root: yaml.Node, schema: Schema, option_of: OptionOf) -> None:
     """Tags the paths, names and top-level keys in a composed YAML document as strings."""
     seen: set[yaml.Node] = set()
 
     def visit(node: yaml.Node, key: str) -> yaml.Node:
         if isinstance(node, yaml.ScalarNode):
             option = option_of(key)
-            if takes_name(option) and value_of(option, node.value):
+            is_name = schema.takes_name(option) and value_of(schema, option, node.value)
+            if is_name or (option and _LIKE_NAME.fullmatch(node.value)):
                 # Return a new node, so that YAML aliases of this one keep their tag
                 return yaml.ScalarNode(_STRING, node.value)
         elif node not in seen:
@@ -371,16 +361,17 @@ def parse(words: Sequence[str], doc: str, schema: Schema) -> Options:
     defaults = config.read(schema.defaults)
     aliases = _aliases(schema)
     option_of = partial(_option_of, defaults, aliases)
+    retag = partial(keep_as_written, schema=schema, option_of=option_of)
     files = {}
     typed = []
     for key, text in _split(words, defaults | {"freeze_encoder": False}, aliases):
         if key == "config":
             path = _locate(text, schema)
             files.pop(path, None)  # a file that is named again wins again
-            files[path] = config.read(path, partial(keep_as_written, option_of=option_of))
+            files[path] = config.read(path, retag)
             _follow_run(path, files[path])
         else:
-            typed.append((key, _typed_value(key, text, defaults)))
+            typed.append((key, _typed_value(schema, key, text, defaults)))
     cfg = build(schema, files, typed)
     if cfg.ignored and os.environ.get("RANK", "0") == "0":
         print(f"ignored options: {', '.join(cfg.ignored)}")
@@ -549,7 +540,7 @@ def _take(cfg: Options, name: str, value: Any, file: Path | None, aliases: _Alia
     key = name
     if name in ("val", "val.root") and value is False:  # --val off
         key, value = "val.root", None
-    if type(value) is int and takes_name(key) and not _is_numeric(cfg.defaults, key):
+    if type(value) is int and cfg.schema.takes_name(key) and not _is_numeric(cfg.defaults, key):
         value = str(value)  # in a JSON file
     if name in _SHORT and (file is None or isinstance(value, str)):
         key = _SHORT[name]
@@ -641,32 +632,34 @@ def _is_numeric(defaults: Config, key: str) -> bool:
     return isinstance(find(defaults, key), int | float)
 
 
-def _typed_value(key: str, text: str, defaults: Config) -> Any:
+def _typed_value(schema: Schema, key: str, text: str, defaults: Config) -> Any:
     """The value of an option on the command line."""
     default = find(defaults, key)
     is_text = isinstance(default, str) or key in ("workspace", "data")
     if text == "None" and not is_text:
         text = "null"  # as sweep tools write it
     if _is_numeric(defaults, key):
-        return _value_of(text, default, "")
+        return _value_of(schema, text, default, "")
     is_root = key in (*_SHORT, *_SHORT.values())
-    if text == "true" and takes_name(key):  # typed without a value
+    if text == "true" and schema.takes_name(key):  # typed without a value
         needs = "a folder or FILE.py:NAME" if is_root else "a path or a name"
         raise ValueError(f"--{key} needs {needs}")
-    return _value_of(text, "" if is_root else default, key)
+    if default is None and not schema.takes_name(key) and _LIKE_NAME.fullmatch(text):
+        return text
+    return _value_of(schema, text, "" if is_root else default, key)
 
 
-def _value_of(text: str, default: Any, key: str) -> Any:
+def _value_of(schema: Schema, text: str, default: Any, key: str) -> Any:
     """What a word of the command line means, given the option's default and its key."""
-    is_list = isinstance(default, list) or (takes_list(key) and text.startswith("["))
+    is_list = isinstance(default, list) or (schema.takes_list(key) and text.startswith("["))
     is_quoted = not isinstance(default, str) and re.fullmatch(r"'.*'|\".*\"", text)
-    if takes_name(key) and not (is_list or is_quoted):
-        return value_of(key, text)
+    if schema.takes_name(key) and not (is_list or is_quoted):
+        return value_of(schema, key, text)
     if is_list and text not in ("", "~", "null") and not text.startswith("["):
         text = f"[{text}]"
     retag = None
-    if takes_list(key) or "datasets" in key:
-        retag = partial(keep_as_written, option_of=lambda below: f"{key}.{below}")
+    if schema.takes_list(key) or "datasets" in key:
+        retag = partial(keep_as_written, schema=schema, option_of=lambda below: f"{key}.{below}")
     try:
         value = config.read_yaml(text, retag)
     except (yaml.YAMLError, ValueError):

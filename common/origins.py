@@ -104,6 +104,7 @@ class Parts:
 
     titles: Mapping[str, Sequence[str]] = field(default_factory=dict)
     others: Mapping[str, nn.Module] = field(default_factory=dict)
+    unused: Sequence[str] = ()  # see _UNUSED
 
     def title_of(self, name: str) -> str:
         for title, patterns in {_FACTORS: ["*.lora_[AB]."], **self.titles}.items():
@@ -115,8 +116,7 @@ class Parts:
 # ------------------------------------------------------------------------------ parameter table
 
 # Frozen parameters with these names affect no output. Most only exist so that published files load
-_UNUSED = ("*.lora_[AB]", "*.mask_token", "*.reference_rho", "stem_4", "context_zqr_convs")
-_UNUSED += ("cnet.down", "cnet.norm")
+_UNUSED = ("*.lora_[AB]", "*.mask_token")
 
 
 def log_parameters(
@@ -135,7 +135,7 @@ def log_parameters(
     for title, network in {"": model, **parts.others}.items():
         origins = origins_of(network)
         for name, weight in network.named_parameters():
-            if weight not in rates and matches(name, _UNUSED):
+            if weight not in rates and matches(name, [*_UNUSED, *parts.unused]):
                 continue
             row = title or parts.title_of(name), origins.of(name), rates.get(weight, "frozen")
             counts[row] += weight.numel()

@@ -111,16 +111,6 @@ def is_main_thread() -> bool:
     return threading.current_thread() is threading.main_thread()
 
 
-def start_thread(work: Callable[..., None], *arguments: Any) -> threading.Thread:
-    """Runs work(*arguments, ended) in a thread. `ended` is an Event, set when the command ends."""
-    ended = threading.Event()
-    thread = threading.Thread(target=work, args=(*arguments, ended), daemon=True)
-    thread.start()
-    on_exit(thread.join, 1)  # with a timeout, as the thread may be waiting for a dead node
-    on_exit(ended.set)
-    return thread
-
-
 # ------------------------------------------------------------------------------ threads
 # Reading and writing while the main thread runs the network:
 #

@@ -27,7 +27,6 @@ from typing import NamedTuple
 
 import numpy as np
 
-from .bars import phase
 from .errors import caught, plural
 
 BAD = 0.5  # labels fit badly if less than this fraction of the points agrees with them
@@ -109,8 +108,7 @@ def sample(count: int, examine: Examine, scenes: int = SCENES, run: int = 1) -> 
         starts = [int(rng.choice(part)) for part in np.array_split(remaining, size) if len(part)]
         remaining = np.delete(remaining, np.searchsorted(remaining, starts))
         items = [item for start in starts for item in range(start, min(start + run, count))]
-        with phase("check the data"):
-            findings |= zip(items, examine(items), strict=True)
+        findings |= zip(items, examine(items), strict=True)
         if not len(remaining) or not any(finding.fault for finding in findings.values()):
             break
     return findings

@@ -246,5 +246,11 @@ SCHEMA = Schema(
     free=("data.datasets", "val.datasets", "model", "loss", "optimizer", "lr_scheduler"),
     counts=("steps",),
     required=_required,
+    names=("*datasets.*.path", "*datasets.*.name", "*datasets.*.split", "*datasets.*.depth"),
+    optional=("backbone_weights",),
+    lists=("*datasets.*.exclude", "*datasets.*.index"),
+    harmless=("num_vis_images",),
+    adjustable=("model.num_tokens_range",),
+    recipes="base_encoder.yaml base_lora.yaml public.yaml v1.json v2.json",
     ancestor_of=partial(ancestor_of, folder=Path(__file__).parent),
 )

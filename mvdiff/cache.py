@@ -140,7 +140,7 @@ def open_cache(root: str | Path, cfg, frozen: Frozen) -> Cache:
     cache = Cache(root, cache_settings(cfg, frozen))
     if storage.is_file(cache.folder / "objects.json"):
         return cache
-    # Up to 0.13 the key lacked the factor, and up to 776e621 it hashed the weights in other orders
+    # Up to 0.13 the key lacked the factor, and earlier it hashed the weights in other orders
     for order in (sorted, list, norm_first):
         settings = cache_settings(cfg, frozen, order)
         del settings["scaling_factor"]

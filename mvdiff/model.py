@@ -154,14 +154,6 @@ class UNet(nn.Module):
         self.conv_norm_out = GroupNorm(norm_num_groups, widths[0], norm_eps)
         self.conv_out = nn.Conv2d(widths[0], out_channels, 3, padding=1)
 
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        """A model that was pickled up to 0.9 has its settings as attributes."""
-        keys = {"guidance": "guidance", "steps": "steps", "object_size": "crop_size"}
-        old = {key: state[name] for name, key in keys.items() if name in state}
-        state = {name: value for name, value in state.items() if name not in keys}
-        state["inference_settings"] = old | state.get("inference_settings", {})
-        super().__setstate__(state)
-
     def forward(
         self, noisy: Tensor, t: Tensor, latent: Tensor, tokens: Tensor, camera: Tensor
     ) -> dict[str, Tensor]:

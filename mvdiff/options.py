@@ -164,5 +164,8 @@ SCHEMA = Schema(
     counts=("val.batch_size",),
     fractions=("noise.drop_rate",),
     required=lambda cfg: ["betas", "val.guidance"],
+    optional=("parts.*", "data.cache", "data.object_list", "data.invalid_list", "val.pictures"),
+    lists=("trainable_modules",),
+    recipes="image.yaml joint.yaml variation.yaml",
     ancestor_of=_ancestor,
 )

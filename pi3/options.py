@@ -22,6 +22,9 @@ DEFAULTS = Path(__file__).parent / "configs" / "default.yaml"
 WEIGHT_OPTIONS = ("load_vggt", "vggt_path", "encoder_weights", "conf_init")  # beside `init`
 _RANDOM = "data.random_resolution"
 _SAMPLES = 20  # number of validation samples if the config sets none; the same as in own.yaml
+# Paths and names that can be turned off
+_OPTIONAL = ("encoder_weights", "vggt_path", "sky.ckpt", "data.*.test_root")
+_OPTIONAL += ("data.wai.*scenes", "data.vggt_omega.*scenes", "data.*.exclude")
 
 
 def parse(words: list[str], doc: str | None = None) -> Options:
@@ -143,7 +146,8 @@ def _in_use(amounts: Config) -> list[str]:
 
 def idle_options(cfg: Options, model: Pi3) -> Iterator[Idle]:
     """Yields (option patterns, reason) for options that have no effect. See `refuse_idle`."""
-    yield from idle_encoder_rate(cfg, model.encoder)
+    switches = ["conf_freeze"] if cfg.conf_freeze and cfg.model.train_conf else []
+    yield from idle_encoder_rate(cfg, model.encoder, *switches)
     trained = [name for name, weight in model.named_parameters() if weight.requires_grad]
     if all(name.startswith("encoder.") for name in trained):
         yield "lr", "only the encoder trains: set encoder_lr"
@@ -212,6 +216,13 @@ SCHEMA = Schema(
     counts=("iters_per_epoch",),
     fractions=("conditions.*", "data.aug_focal"),
     required=_required,
+    names=("data.folder.camera", "data.wai.depth"),
+    optional=_OPTIONAL,
+    lists=("data.wai.masks", "data.vggt_omega.masks"),
+    harmless=("data.*.test_root", "parallel", "ckpt_interval"),
+    per_launch=("auto_resume",),
+    recipes="base_lora.yaml overfit.yaml tiny_x.yaml train_pi3_conf.yaml train_pi3_highres.yaml"
+    " train_pi3_lowres.yaml train_pi3x.yaml",
     ancestor_of=partial(ancestor_of, folder=Path(__file__).parent),
     convert=_convert,
 )

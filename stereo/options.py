@@ -229,5 +229,11 @@ SCHEMA = Schema(
     counts=("train_iters", "val.iters"),
     fractions=("data.*_probability", "data.min_valid"),
     required=_required,
+    names=("*datasets.*.path", "*datasets.*.name", "*datasets.*.split"),
+    optional=("vit_checkpoint", "cnn_checkpoint"),
+    lists=("*datasets.*.exclude", "*datasets.*.index"),
+    harmless=("num_vis_images",),
+    per_launch=("max_steps_per_run",),
+    recipes="iterations.yaml mix.yaml sceneflow.yaml stereo_v1.json",
     ancestor_of=partial(ancestor_of, folder=Path(__file__).parent),
 )

@@ -31,7 +31,6 @@ import torch
 from torch import Tensor, nn
 
 from .. import system
-from ..bars import phase
 from ..files.disk import replacing
 from ..files.outputs import InTheWay, check_file
 from ..tensors import placeholder_advice
@@ -75,7 +74,7 @@ def export(
     axes = tuple(free.get(name, {}) for name in inputs)
     dynamic = tuple(dict.fromkeys(numbers, torch.export.Dim.DYNAMIC) for numbers in axes)
     # A free axis that the code fixes is an error here; torch.onnx.export alone would fix it, too.
-    with warnings.catch_warnings(), phase("trace the network"):
+    with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # torch warns about itself
         program = torch.export.export(
             graph, tuple(inputs.values()), dynamic_shapes=dynamic, strict=False
@@ -92,15 +91,14 @@ def export(
         )
     logging.getLogger("onnxscript").setLevel(logging.ERROR)  # it names what it cannot compute now
     limits_of_size = {"input_size_limit": FOLDED, "output_size_limit": FOLDED}
-    with phase("optimize the graph"):
-        package("onnxscript.optimizer").optimize(file.model, **limits_of_size)
+    package("onnxscript.optimizer").optimize(file.model, **limits_of_size)
     _drop_debug_notes(file.model)
     file.model.ir_version = _IR_VERSION
     for name, value in about.items():
         file.model.metadata_props[name] = json.dumps(value)
     weights = path.with_name(f"{path.name}.data")  # where PyTorch puts more than 1.5 GiB of them
     had_weights = weights.exists() and path.exists() and _names(path, weights)
-    with replacing(path) as new, phase("write and test the file"):
+    with replacing(path) as new:
         file.save(new)
         compare(new, checks, limits)
         has_weights = new.with_name(weights.name).exists()

@@ -7,7 +7,6 @@ from contextlib import contextmanager
 import torch
 
 from common import config, dist
-from common.bars import phase
 from common.errors import is_exhausted
 from common.tools.inference import add_device_options
 
@@ -37,8 +36,7 @@ def open_model(
     dtype: if given, the encoder's weights are rounded to this dtype. The model must then run under
     autocast with the same dtype.
     """
-    with phase("load the weights"):
-        model = load_model(args.checkpoint, "cpu" if dtype else device, args.version)
+    model = load_model(args.checkpoint, "cpu" if dtype else device, args.version)
     if dtype:
         model = round_weights(model, dtype).to(device)
     return model

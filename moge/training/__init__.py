@@ -1,1 +1,1 @@
-"""Helpers for train.py: compilation, configs, handling missing labels, and resuming old runs."""
+"""Helpers for train.py: compilation, configs and missing labels."""

@@ -7,7 +7,7 @@ compiled losses gained 2 % on an H200.
 import math
 from typing import Any
 
-from common.compiling import can_compile, is_wanted, report_failures, use_dynamic_sizes
+from common.compiling import begin, is_wanted, use_dynamic_sizes
 from common.log import Logger
 from common.options import Options
 
@@ -20,9 +20,8 @@ def speed_up(model: Any, cfg: Options, log: Logger, steps: float = math.inf) -> 
     Call this on all ranks, after copying the model for an EMA, and before DDP.
     """
     choose_checkpointing(model, cfg, log)
-    if not (is_wanted(cfg, model, steps) and can_compile(log.text)):
+    if not (is_wanted(cfg, model, steps) and begin(cfg, log.text)):
         return
-    report_failures(log.text)
     use_dynamic_sizes()
     for block in model.backbone.blocks:
         block.compile(dynamic=True)

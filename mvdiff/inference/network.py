@@ -6,7 +6,6 @@ import numpy as np
 import torch
 
 from common import config, dist
-from common.bars import phase
 from common.settings import fill_in
 from common.tools.inference import add_device_options
 from common.weights import NAMES
@@ -39,8 +38,7 @@ def open_networks(
 
     rounded: store the UNet's weights in the autocast dtype. It must then run in that precision.
     """
-    with phase("load the weights"):
-        networks = load_model(args.checkpoint, args.unet, "cpu")
+    networks = load_model(args.checkpoint, args.unet, "cpu")
     dtype = dist.inference_dtype(args.amp or ("on" if device.type == "cuda" else "off"), device)
     if rounded and dtype:
         round_weights(networks.unet, dtype)

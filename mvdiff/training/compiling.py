@@ -10,7 +10,7 @@ from typing import Any
 import torch
 
 from common import scope
-from common.compiling import can_compile, is_wanted, report_failures
+from common.compiling import begin, is_wanted
 from common.log import Logger
 from common.options import Options
 
@@ -29,9 +29,8 @@ def speed_up(
     Call this on all ranks, after copying the model for an EMA, and before DDP.
     """
     choose_checkpointing(model, cfg, log)
-    if not (is_wanted(cfg, model, steps) and can_compile(log.text)):
+    if not (is_wanted(cfg, model, steps) and begin(cfg, log.text)):
         return
-    report_failures(log.text)
     scope.set_attribute(torch._dynamo.config, "cache_size_limit", 64)  # a graph for each shape
     blocks = []
     for levels in (model.down_blocks, reversed(model.up_blocks)):

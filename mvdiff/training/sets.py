@@ -33,11 +33,15 @@ _CAPTION = "input, samples; ground truth below"
 _AMP = {None: "off", torch.bfloat16: "bf16", torch.float16: "fp16"}
 
 
-def open_sets(workspace: Workspace, frozen: Frozen, saved: State) -> tuple[RunData, Shown]:
-    """Opens the training, replay and held-out data. A new run also checks a few objects."""
+def open_sets(pipeline: Pipeline, saved: State) -> tuple[RunData, Shown, settings.Settings]:
+    """Opens the training, replay and held-out data. A new run also checks a few objects.
+
+    Also returns the objects to draw, and how weights that are trained on this data are sampled.
+    """
+    workspace = pipeline.workspace
     cfg, log = workspace.cfg, workspace.log
     earlier = saved["about"].get("held_out", {}) if saved else None
-    dataset, held_out, trained = open_data(cfg, frozen, earlier)
+    dataset, held_out, trained = open_data(cfg, pipeline.frozen, earlier)
     if cfg.data.check and workspace.origin != workspace.checkpoints:
         if not cfg.debug and not cfg.data.cache:
             log.text(dataset.check())
@@ -50,7 +54,8 @@ def open_sets(workspace: Workspace, frozen: Frozen, saved: State) -> tuple[RunDa
     sets.count = len(dataset) + (len(held_out) if held_out and not cfg.val.root else 0)
     sets.describe(log, workspace.has_new_data)
     sets.prepare_classes(log)
-    return sets, {tag: it for tag, it in (("val", held_out), ("val_train", trained)) if it}
+    shown = {tag: it for tag, it in (("val", held_out), ("val_train", trained)) if it}
+    return sets, shown, _choose_settings(pipeline, sets, saved)
 
 
 def _is_validated(sets: RunData) -> bool:
@@ -60,12 +65,11 @@ def _is_validated(sets: RunData) -> bool:
 # ------------------------------------------------------------------------------ sampling settings
 
 
-def about_unet(model: UNet, pipeline: Pipeline, sets: RunData, saved: State) -> dict[str, Any]:
-    """What is stored with the weights. It also sets `val` to what the run trains for."""
+def about_unet(
+    model: UNet, inference: settings.Settings, pipeline: Pipeline, sets: RunData, saved: State
+) -> dict[str, Any]:
+    """What is stored with the weights. inference: of `open_sets`."""
     cfg, frozen = sets.cfg, pipeline.frozen
-    inference = _choose_settings(pipeline, sets, saved)
-    if inference and _is_validated(sets):
-        settings.validate_as_trained(cfg, inference, pipeline.workspace.log)
     sampling = inference or settings.from_config(saved.get("about", {}).get("config") or {})
     unet_config = stored_config(pipeline.unet_config, cfg, frozen) | settings.for_config(sampling)
     others = [frozen.vae, frozen.image_encoder]
@@ -76,7 +80,10 @@ def about_unet(model: UNet, pipeline: Pipeline, sets: RunData, saved: State) -> 
 
 
 def _choose_settings(pipeline: Pipeline, sets: RunData, saved: State) -> settings.Settings:
-    """How the run's weights are to be sampled. A resumed run without settings gets none."""
+    """How the run's weights are to be sampled. A resumed run without settings gets none.
+
+    It also sets `val` to what the run trains for.
+    """
     cfg = sets.cfg
     is_resumed = pipeline.workspace.origin == pipeline.workspace.checkpoints
     inherited = saved["about"].get("inference", {}) if saved else {}
@@ -92,7 +99,10 @@ def _choose_settings(pipeline: Pipeline, sets: RunData, saved: State) -> setting
     elif (name := first_unet(cfg, pipeline.roots)) and not (_is_validated(sets) and sizes):
         *_, inherited = read_trained(name)
     guidance = settings.guidance_of_run(cfg, inherited if is_resumed else {})
-    return settings.settings_of_run(cfg, inherited, _is_validated(sets), sizes, guidance)
+    inference = settings.settings_of_run(cfg, inherited, _is_validated(sets), sizes, guidance)
+    if inference and _is_validated(sets):
+        settings.validate_as_trained(cfg, inference, pipeline.workspace.log)
+    return inference
 
 
 # ------------------------------------------------------------------------------ validation

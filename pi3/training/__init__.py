@@ -1,1 +1,1 @@
-"""Helpers for train.py: compilation, Pi3X's loss, missing labels, and resuming old runs."""
+"""Helpers for train.py: compilation, Pi3X's loss and missing labels."""

@@ -8,7 +8,7 @@ from typing import Any
 
 from torch import nn
 
-from common.compiling import can_compile, is_wanted, report_failures, use_dynamic_sizes
+from common.compiling import begin, is_wanted, use_dynamic_sizes
 from common.log import Logger
 from common.options import Options
 
@@ -22,9 +22,8 @@ def speed_up(model: Any, cfg: Options, log: Logger, steps: float = math.inf) -> 
     Call this on all ranks, after copying the model for an EMA, and before DDP.
     """
     choose_checkpointing(model, cfg, log)
-    if not (is_wanted(cfg, model, steps) and can_compile(log.text)):
+    if not (is_wanted(cfg, model, steps) and begin(cfg, log.text)):
         return
-    report_failures(log.text)
     compile_blocks(model)
     log.text("compile: on, for the transformer blocks")
 

@@ -1,1 +1,1 @@
-"""Helpers for train.py: compilation, the comparison with SGBM, and resuming old runs."""
+"""Helpers for train.py: data sets, validation and compilation."""

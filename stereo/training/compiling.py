@@ -15,7 +15,7 @@ import torch
 from torch import Tensor, nn
 from torch.func import functional_call
 
-from common.compiling import can_compile, is_wanted, report_failures
+from common.compiling import begin, is_wanted
 from common.log import Logger
 from common.options import Options
 
@@ -33,9 +33,8 @@ def speed_up(model: FoundationStereo, cfg: Options, log: Logger, steps: float = 
     Call this on all ranks, after copying the model for an EMA, and before DDP.
     """
     choose_checkpointing(model, cfg, log)
-    if not (is_wanted(cfg, model, steps) and can_compile(log.text)):
+    if not (is_wanted(cfg, model, steps) and begin(cfg, log.text)):
         return
-    report_failures(log.text)
     any_size = len(cfg.data.image_sizes or []) != 1
     model.compiled_iterations = partial(_iterations, any_size=any_size)
     log.text("compile: on, for the GRU refinement iterations")

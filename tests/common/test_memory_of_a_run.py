@@ -18,6 +18,7 @@ from trivial_runs import home as home
 from trivial_runs import train as train
 
 from common import checkpoint, config, data, dist, resume, stop, watch, workspace
+from stereo.options import SCHEMA
 
 FULL = OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
@@ -97,6 +98,13 @@ def test_a_config_follows_its_run(train, home, move):
     assert outcome.first_step == 2 and steps_in("moved") == [2, 4] and 4 not in steps_in("run")
 
 
+def test_a_config_follows_a_finished_run_through_two_moves(train, home):
+    train()
+    for old, new in (("run", "moved"), ("moved", "again")):
+        shutil.move(old, new)
+        assert trivial.train(home, {"config": f"{new}/config.yaml"}).first_step == 8
+
+
 def test_a_workspace_that_is_edited_in_a_runs_config_holds(train, home):
     train(max_steps=2)
     path = Path("run/config.yaml")
@@ -141,7 +149,7 @@ def test_only_a_file_that_changes_is_progress(train, monkeypatch):
 @pytest.mark.parametrize("key", ["optimizer.type", "optimizer.params.0.amsgrad"])
 def test_what_chooses_the_moments_cannot_change(key):
     with pytest.raises(ValueError, match=r"cannot change.*--init run"):
-        resume.check([resume.Change(key, "old", "new", False, False)], Path("run"), [])
+        resume.check([resume.Change(key, "old", "new", False, False)], SCHEMA, Path("run"), [])
 
 
 def test_a_stop_signal_that_ends_the_workers_does_not_fail_a_validation():

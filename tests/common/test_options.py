@@ -2,6 +2,7 @@
 mistake ends in one line that names the key.
 """
 
+from functools import partial
 from importlib import import_module
 
 import pytest
@@ -12,7 +13,7 @@ from systems import NAMES
 from common import config
 from common import options as parsing
 from common.command_line import refuse_idle
-from common.options import NULLABLE, Schema, is_shipped
+from common.options import NULLABLE, Schema
 
 REFERENCE = """\
 # where results go
@@ -142,8 +143,16 @@ def test_an_option_without_meaning_here_is_accepted_and_named(parse, tmp_path, c
 
 
 def test_an_empty_list_turns_a_file_option_off():
-    assert parsing.value_of("data.exclude", "[]") is parsing.value_of("data.cache", "0") is False
-    assert parsing.value_of("checkpoint", "0") == "0"
+    value_of = partial(parsing.value_of, parse_for("mvdiff").schema)
+    assert value_of("data.exclude", "[]") is value_of("data.cache", "0") is False
+    assert value_of("checkpoint", "0") == "0"
+
+
+@pytest.mark.parametrize(
+    "text, value", [("2024_01", "2024_01"), ("007", "007"), ("100_000", 100000), ("1e-3", 0.001)]
+)
+def test_an_added_option_tells_names_from_numbers(text, value, parse, file):
+    assert parse(f"note={text}").note == parse(file(f"note: {text}")).note == value
 
 
 def test_null_for_a_list_that_may_be_empty(parse, reference):
@@ -489,7 +498,7 @@ def test_an_alias_sets_the_option_that_it_names(name):
 @pytest.mark.parametrize("name", NAMES)
 def test_each_shipped_config_reads_back_equal(name, tmp_path):
     """As a run's config.yaml, which must repeat the run."""
-    paths = list(filter(is_shipped, (ROOT / name / "configs").iterdir()))
+    paths = list(filter(parse_for(name).schema.is_shipped, (ROOT / name / "configs").iterdir()))
     for path in paths:
         below = [f"--config={path.with_stem('base')}"] if path.stem.startswith("base_") else []
         cfg = parse_for(name, *below, "--config", path)

@@ -13,7 +13,6 @@ from trivial_runs import home as home
 from trivial_runs import train as train
 
 from common import config, resume, workspace
-from common import options as shipped
 
 SHIPPED = "mine/configs/own.yaml"
 
@@ -25,8 +24,7 @@ def write_config(text: str, path: str = "mine.yaml") -> str:
 
 @pytest.fixture
 def upgrade(home, monkeypatch):
-    """Makes HOME the project. Call it to install a later version."""
-    monkeypatch.setattr(shipped, "_PROJECT", home.resolve())
+    """Call it to install a later version."""
 
     def install(version: str = "99.0") -> None:
         for module in (resume, workspace):

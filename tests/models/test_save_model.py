@@ -48,6 +48,8 @@ def test_a_training_starts_from_a_saved_model(name, tmp_path, tmp_path_factory):
     data = tiny_data(tmp_path_factory, name) / ("movi_f" if name == "lbm" else "")
     words = ["--config", f"{name}/configs/own.yaml", "--init", path, "--data", data]
     words += "--val null data.replay=0 data.check=false max_steps=1 workers=0".split()
+    words += ["data.frames=3"] if name == "lbm" else []
+    words += ["data.weights.folder=0", "data.weights.tartanair=1"] if name == "pi3" else []
     assert "saved at step 1" in script(f"{name}/train.py", *words, "--workspace", tmp_path / "run")
 
 

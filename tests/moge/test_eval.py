@@ -26,7 +26,7 @@ from moge import agreement, eval, readers
 from moge.dataset import MoGeDataset, section_of
 from moge.inference.results import write_geometry
 from moge.nets.geometry import depth_to_points, smooth_normals
-from moge.options import parse
+from moge.options import SCHEMA, parse
 from moge.readers import read_instance, write_depth, write_instance
 from moge.tools import _lists
 from moge.tools import data as tools
@@ -188,7 +188,7 @@ def test_names_in_a_file_of_sets_stay_as_written(tmp_path):
     (tmp_path / "sets.yaml").write_text("2024_01: {path: 2024_02}")
     words = ["--checkpoint", "small", "--config", "sets.yaml"]
     assert "2024_02" in script(ROOT / "moge/eval.py", *words, code=2, cwd=tmp_path)
-    as_written = partial(keep_as_written, option_of=str)
+    as_written = partial(keep_as_written, schema=SCHEMA, option_of=str)
     assert list(config.read(tmp_path / "sets.yaml", as_written)) == ["2024_01"]
 
 

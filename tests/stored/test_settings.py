@@ -11,7 +11,7 @@ from stored_runs import HERE, check_third_step, stored_run
 from systems import NAMES
 from torch import nn
 
-from common import checkpoint, config, migrate, optim, resume
+from common import checkpoint, config, optim, resume
 from common.checkpoint import steps_in
 from moge import options as moge
 
@@ -25,9 +25,9 @@ def resumed(tmp_path):
         cfg.checkpoint = "latest"
         config.save(stored, tmp_path / "config.yaml")
         saved = {"step": 2, "about": {"format": 11}, "optimizer": {}, "record": record}
-        run = migrate.upgrade(saved, tmp_path / "checkpoint", cfg)["run"]
+        run = resume._upgraded(saved, tmp_path / "checkpoint", cfg)["run"]
         changes = resume.compare(cfg, run)
-        resume.check(changes, "run", [])
+        resume.check(changes, cfg.schema, "run", [])
         resume.continue_options(cfg, run, changes)
         return cfg
 
@@ -88,7 +88,7 @@ def test_a_run_that_went_back_by_a_file_remembers_the_step(tmp_path):
     cfg = import_module("lbm.options").parse([])
     record = {"checkpoint": "run/checkpoint/00000002.pt", "went_back_to": 2}
     saved = {"step": 4, "about": {"format": 11}, "optimizer": {}, "record": record}
-    assert migrate.upgrade(saved, tmp_path / "checkpoint", cfg)["run"]["checkpoint"] == "2"
+    assert resume._upgraded(saved, tmp_path / "checkpoint", cfg)["run"]["checkpoint"] == "2"
 
 
 @pytest.mark.expensive

@@ -160,7 +160,8 @@ def start_training(system, root):
         workspace = SimpleNamespace(cfg=cfg, log=log, **resumed)
         if system == "mvdiff":
             frozen = SimpleNamespace(image_encoder=SimpleNamespace(image_size=16))
-            sets, _ = open_sets(workspace, frozen, {})
+            workspace.checkpoints = folder
+            sets, *_ = open_sets(SimpleNamespace(workspace=workspace, frozen=frozen), {})
         else:
             sets = open_sets(workspace)
         sets.track_training(folder, folder)()

@@ -3,7 +3,7 @@
 import pytest
 import torch
 from repetitions import one_of
-from runs import metrics, run, script
+from runs import run, script
 from systems import NAMES, SYSTEMS, tiny_data
 
 from bench.recipes import configured_step, read_config
@@ -13,21 +13,13 @@ pytestmark = pytest.mark.expensive
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
-def test_without_a_compiler_the_run_says_why_and_trains_eagerly(name, tmp_path, tmp_path_factory):
-    data = tiny_data(tmp_path_factory, name)
-    short = {"max_steps": 2, "workers": 0}
-    # stereo prepares its regions in another layout, which some processors round differently
-    same_layout = {"compile": "true"} if name == "stereo" else {}
-    run(*SYSTEMS[name].words(data, tmp_path / "eager", short, same_layout), TORCHDYNAMO_DISABLE="1")
-    words = SYSTEMS[name].words(data, tmp_path / "asked", short, {"compile": "true"})
+def test_without_a_compiler_compile_true_is_an_error(name, tmp_path, tmp_path_factory):
+    options = {"max_steps": 1, "workers": 0, "compile": "true"}
+    words = SYSTEMS[name].words(tiny_data(tmp_path_factory, name), tmp_path / "run", options)
     empty = {"PATH": str(tmp_path / "none"), "TORCHINDUCTOR_CACHE_DIR": str(tmp_path / "cache")}
-    output = run(*words, timeout=800, **empty)
-    assert "Traceback" not in output
-    log = (tmp_path / "asked" / "log.txt").read_text(encoding="utf-8").splitlines()
-    (line,) = [line for line in log if "compile: not used" in line]
-    assert "C++ compiler" in line
-    eager, asked = (metrics(tmp_path / folder)[2]["loss/loss"] for folder in ("eager", "asked"))
-    assert asked == eager
+    output = run(*words, timeout=800, code=None, **empty)
+    assert "C++ compiler" in output and "pass compile=false" in output
+    assert "saved at step" not in output
 
 
 @pytest.mark.parametrize("name", one_of(["lbm", "stereo", "moge", "pi3"], "pi3"))

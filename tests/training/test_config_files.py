@@ -17,7 +17,6 @@ from short_runs import tiny as tiny
 from systems import NAMES
 
 from common import config
-from common import options as shipped
 from common.weights import read_tensors
 
 
@@ -29,13 +28,10 @@ def written(folder: Path, text: str) -> str:
 # ------------------------------------------------------------------------------ a user's file
 
 
-def test_a_users_file_inside_configs_is_not_the_projects(tmp_path, monkeypatch):
-    monkeypatch.setattr(shipped, "_PROJECT", tmp_path)
-    folder = tmp_path / "lbm/configs"
-    folder.mkdir(parents=True)
-    assert shipped.is_shipped(folder / "own.yaml")
-    cfg = parse("lbm", written(folder, "model: {input_size: [384, 512]}"))
-    assert cfg.is_chosen("model.input_size")
+def test_a_users_file_inside_configs_is_not_the_projects():
+    schema = parse("lbm").schema
+    assert schema.is_shipped(schema.defaults.with_name("own.yaml"))
+    assert not schema.is_shipped(schema.defaults.with_name("mine.yaml"))
 
 
 @pytest.mark.parametrize("first", [None, "tiny.yaml"])

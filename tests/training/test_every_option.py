@@ -225,7 +225,8 @@ def test_every_option_acts_or_is_refused(name, lora, bench, tmp_path):
     assert bench.train(words).digests == bench.baseline(words).digests
     skipped = " ".join(NOT_TRIED.values()).split()
     skipped += ["data", "noise"] if lora else []  # LoRA does not change the batches
-    skipped += [*resume._FREE, *resume._ONE_LAUNCH]
+    schema = bench.parse(words).schema
+    skipped += [*resume._FREE, *resume._ONE_LAUNCH, *schema.harmless, *schema.per_launch]
     options = config.flatten(config.plain(bench.parse(words)), lists=True)
     options = {key: value for key, value in options.items() if not matches(key, skipped)}
     if name != "mvdiff":

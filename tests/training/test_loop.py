@@ -25,12 +25,33 @@ from systems import MOGE, NAMES, SYSTEMS
 from torch import nn
 from trivial_runs import steps_in
 
-from common import checkpoint, data, dist
+from common import checkpoint, config, data, dist
 from common.validation import Validation
 
 pytestmark = pytest.mark.expensive
 every = pytest.mark.parametrize("name", NAMES)
 SEED = 5
+
+
+@pytest.fixture(autouse=True)
+def complete_config(monkeypatch):
+    """In every run here, `cfg` stays as it is from the line of train.py that says so."""
+    seen = []
+
+    def note(cfg, device, original=dist.set_backend):
+        seen.append((cfg, config.plain(cfg)))
+        return original(cfg, device)
+
+    monkeypatch.setattr(dist, "set_backend", note)
+    yield
+    assert [config.plain(cfg) for cfg, _ in seen] == [before for _, before in seen]
+
+
+@pytest.mark.rule
+@every
+def test_a_line_says_where_the_config_is_complete(name):
+    text = (runs.ROOT / name / "train.py").read_text("utf-8")
+    assert "`cfg` is complete and does not change\n    log.text(dist.set_backend(" in text
 
 
 @pytest.fixture
