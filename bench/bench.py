@@ -3,14 +3,11 @@
 python bench/bench.py                            all of them
 python bench/bench.py lbm data.frames=8 stereo   selected ones; train.py options follow a name
 python bench/bench.py pi3-lowres --ranks 8       as one of eight processes
-python bench/bench.py moge-v2 compile=true --lines   compiled; lines with the most launches
-python bench/bench.py stereo --estimate --lines  a closer estimate, with the slowest lines
+python bench/bench.py moge-v2 --lines            the lines of code that launch the most kernels
 
 On a GPU the step is timed, as train.py runs it. Without one it runs on a simulated H100 (see
-imagined_gpu.py): memory, kernels and host syncs are counted, and the time is a lower bound.
-Multi-process runs are always simulated. With compile=true, the counts refer to the code that
-Inductor generates for that GPU (see generated.py), which takes minutes. --estimate also models the
-cost of kernel grids and layouts (see estimate.py).
+imagined_gpu.py), which counts the memory, kernels and host syncs of a step without `compile`, but
+gives no time. Multi-process runs are always simulated.
 """
 
 import json
@@ -27,8 +24,6 @@ sys.path[0] = str(ROOT)  # the repository root instead of bench/
 import torch
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
-from bench.estimate import narrow_kernels, seconds_by_line
-from bench.generated import Code, build, generating
 from bench.imagined_gpu import Probe, imagined, imagined_ranks, start, to_gpu
 from bench.recipes import RECIPES, Trained, configured_step, read_config, recipe_words
 from common import config, dist
@@ -40,34 +35,14 @@ _CUDNN_FIRST += [SDPBackend.EFFICIENT_ATTENTION, SDPBackend.MATH]
 
 
 def imagine(
-    system: str, cfg: Config, ranks: int = 1, lines: Counter | None = None, launches: bool = False
+    system: str, cfg: Config, ranks: int = 1, lines: Counter | None = None
 ) -> tuple[Probe, Trained]:
     """What an eager step needs on an imagined GPU, in the first of `ranks` processes, and what
-    trains. lines, launches: see Probe.
+    trains. lines: see Probe.
     """
     with imagined_ranks(ranks), imagined():
         step, state, _ = configured_step(system, cfg, "cuda", to_gpu)
-        return _probe_step(step, state, Probe(lines=lines, launches=launches)), state
-
-
-def imagine_compiled(
-    system: str, cfg: Config, ranks: int = 1, lines: Counter | None = None, cubins: bool = False
-) -> tuple[Probe, Code]:
-    """The same for a step with the regions of `cfg.compile` compiled, and their code. cubins: also
-    compile every generated kernel for sm_90.
-    """
-    with imagined_ranks(ranks), generating() as code:
-        with imagined():
-            step, state, _ = configured_step(system, cfg, "cuda", to_gpu, compiling=True)
-            probe = _probe_step(step, state, Probe(lines=lines))
-        if cubins:
-            build(code)
-    return probe, code
-
-
-def asks_to_compile(cfg: Config) -> bool:
-    """Whether a count should be of compiled code: not for `auto`, as it takes minutes."""
-    return cfg.compile in (True, "on")
+        return _probe_step(step, state, Probe(lines=lines)), state
 
 
 def _probe_step(step, state: Trained, probe: Probe) -> Probe:
@@ -92,31 +67,16 @@ def _probe_step(step, state: Trained, probe: Probe) -> Probe:
     return probe
 
 
-def _count(system: str, cfg: Config, ranks: int, args) -> tuple[dict[str, float], dict[str, dict]]:
-    """The figures of a step on the imagined GPU; its waits and narrow kernels."""
-    lines = Counter() if args.lines and not args.estimate else None
-    generated = {}
-    if asks_to_compile(cfg):
-        probe, code = imagine_compiled(system, cfg, ranks, lines, args.cubins)
-        generated = {"graphs": code.graphs, "backward_graphs": code.backward_graphs}
-        generated["cubins" if args.cubins else "triton_kernels"] = len(code.kernels)
-    else:
-        if cfg.compile == "auto":
-            print("counted without compile: add compile=true to count the compiled step")
-        probe, _ = imagine(system, cfg, ranks, lines, args.estimate)
+def _count(
+    system: str, cfg: Config, ranks: int, by_line: bool
+) -> tuple[dict[str, float], dict[str, int]]:
+    """The figures of a step on the imagined GPU, and its waits."""
+    lines = Counter() if by_line else None
+    probe, _ = imagine(system, cfg, ranks, lines)
     for line, launches in lines.most_common(40) if lines else []:
         print(f"{launches:8}  {line}")
-    figures = probe.summary() | {"wait_count": sum(probe.waits.values())} | generated
-    found = {"waits": {f"{line}: {what}": n for (what, line), n in probe.waits.items()}}
-    if args.estimate:
-        seconds = seconds_by_line(probe)
-        figures["estimate_ms"] = 1e3 * sum(seconds.values())
-        for line, its_seconds in seconds.most_common(40) if args.lines else []:
-            print(f"{1e3 * its_seconds:8.1f} ms  {line}")
-        found["narrow"] = narrow_kernels(probe)
-        for kernel, count in found["narrow"].items():
-            print(f"narrow, {count} x  {kernel}")
-    return figures, found
+    waits = {f"{line}: {what}": count for (what, line), count in probe.waits.items()}
+    return probe.summary() | {"wait_count": sum(waits.values())}, waits
 
 
 def measure(system: str, cfg: Config, cudnn_attention: bool = False) -> dict[str, float]:
@@ -151,10 +111,6 @@ def main() -> None:
     parser.add_argument("--out", type=Path, help="JSON file for the results")
     words = "when simulating: list the lines of code that launch the most kernels"
     parser.add_argument("--lines", action="store_true", help=words)
-    words = "when simulating with compile=true: compile every generated kernel for sm_90"
-    parser.add_argument("--cubins", action="store_true", help=words)
-    words = "when simulating without compile: estimate H100 time from kernel grids and layouts"
-    parser.add_argument("--estimate", action="store_true", help=words)
     words = "on a GPU: time the step with cuDNN's attention, which train.py turns off"
     parser.add_argument("--cudnn_attention", action="store_true", help=words)
     args = parser.parse_args()
@@ -166,13 +122,13 @@ def main() -> None:
             chosen[-1][1].append(word)
         else:
             parser.error(f"unknown recipe {word!r}; available: {', '.join(RECIPES)}")
-    start(always=args.estimate)
+    start()
     real = _has_real_gpu()
     if args.cudnn_attention and (not real or args.ranks != [1]):
         print("--cudnn_attention has no effect on a simulated step, which is not timed")
     if real:
         dist.start()  # allocator and attention as in training
-    device = torch.cuda.get_device_name() if real else "a simulated H100"
+    device = torch.cuda.get_device_name() if real else "a simulated H100, without compile"
     print(f"{device}, torch {torch.__version__}")
     rows = []
     for name, options in chosen:
@@ -180,16 +136,14 @@ def main() -> None:
         for ranks in args.ranks:
             print(f"{name} ...", end="\r", flush=True)
             cfg = read_config(system, [*recipe_words(name), *options], ranks)
-            if args.estimate and asks_to_compile(cfg):
-                raise ValueError("--estimate is for eager steps: omit compile=true")
-            found = {"waits": {}}
+            waits = {}
             if real and ranks == 1:
                 figures = measure(system, cfg, args.cudnn_attention)
             else:
-                figures, found = _count(system, cfg, ranks, args)
+                figures, waits = _count(system, cfg, ranks, args.lines)
             text = "  ".join(f"{key} {value:.5g}" for key, value in figures.items())
             print(f"{name:14}{ranks} x  {text}", flush=True)
-            rows.append({"recipe": name, "ranks": ranks, **figures, **found})
+            rows.append({"recipe": name, "ranks": ranks, **figures, "waits": waits})
     if args.out:
         text = json.dumps({"device": device, "rows": rows}, indent=2)
         args.out.write_text(text + "\n", encoding="utf-8")

@@ -1,5 +1,5 @@
-"""A training step on an imagined GPU: does it run, how much memory does it need, how many kernels,
-and how long does it take at least?
+"""A training step on an imagined GPU: does it run, and how much memory, how many kernels and how
+many waits does it need?
 
 PyTorch's fake tensors know shapes, dtypes and devices and hold no data. With a CUDA runtime whose
 one device runs no kernel (imagined/runtime.c) they run the same code as real ones on a GPU.
@@ -14,10 +14,8 @@ one device runs no kernel (imagined/runtime.c) they run the same code as real on
     print(probe.summary(), probe.waits)
 
 Errors of device, dtype and operator show. Live bytes are counted as by
-torch.cuda.max_memory_allocated; the allocator and workspaces of libraries take 10 to 30 % more. The
-time of a kernel is the largest of 2 us, its bytes at the memory's bandwidth, and its arithmetic at
-the peak. `Probe(launches=True)` also notes the kernels' grids (launches.py), for a closer estimate
-(estimate.py).
+torch.cuda.max_memory_allocated, without the workspaces of libraries. plan.py compares that count
+with measured peaks.
 """
 
 import contextlib
@@ -32,7 +30,6 @@ import weakref
 import zlib
 from collections import Counter
 from pathlib import Path
-from typing import NamedTuple
 from unittest import mock
 
 import torch
@@ -49,49 +46,14 @@ from torch.nn.parallel import DistributedDataParallel, distributed
 from torch.testing._internal.distributed.fake_pg import FakeStore
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
-from torch.utils.flop_counter import flop_registry
-
-from bench.launches import Call, calls_of
 
 ROOT = Path(__file__).resolve().parents[1]
 SOURCES = Path(__file__).with_name("imagined")
-_COUNTING = (__file__, str(Path(__file__).with_name("generated.py")))  # no part of a step
-
-
-class GPU(NamedTuple):
-    """Public figures of a card: memory in GiB, bytes/s, and dense flop/s in 16 bits, TF32 and
-    float32. needs: what an installation must have for it.
-    """
-
-    name: str
-    memory: float
-    bandwidth: float
-    half: float
-    tf32: float
-    single: float
-    needs: str = ""
-
-
-VOLTA = (
-    "a torch built for CUDA 12.6, because newer builds do not support it: pip uninstall -y torch "
-    "torchvision && pip install torch torchvision --index-url "
-    "https://download.pytorch.org/whl/cu126"
-)
-GPUS = {
-    "h200": GPU("H200, 141 GB", 140, 4.8e12, 989e12, 495e12, 67e12),
-    "h100": GPU("H100, 80 GB", 80, 3.35e12, 989e12, 495e12, 67e12),
-    "a100-80": GPU("A100, 80 GB", 80, 2.04e12, 312e12, 156e12, 19.5e12),
-    "a100-40": GPU("A100, 40 GB", 40, 1.55e12, 312e12, 156e12, 19.5e12),
-    "l40s": GPU("L40S, 48 GB", 45, 0.86e12, 362e12, 183e12, 92e12),
-    "4090": GPU("RTX 4090, 24 GB", 24, 1.01e12, 165e12, 83e12, 83e12),
-    "v100": GPU("V100, 32 GB, in float16", 32, 0.9e12, 125e12, 15.7e12, 15.7e12, VOLTA),
-}
-REACHED = 0.8  # of the public flop/s, by large products
 
 
 def start(always: bool = False) -> None:
     """Start this script again with the imagined runtime, unless there is a GPU. always: even then,
-    as only that runtime notes launches.
+    so that a count does not depend on the card.
     """
     if "IMAGINED_CUDA" in os.environ or (torch.cuda.is_available() and not always):
         return
@@ -294,10 +256,7 @@ def to_gpu(model: nn.Module, device="cuda", dtype: torch.dtype | None = None) ->
 # ------------------------------------------------------------------------------ measuring
 
 NO_KERNEL = ("empty", "new_empty", "_unsafe_view", "detach", "_local_scalar", "lift", "set_")
-NO_KERNEL += ("resize",)
-NOTHING = ("device", "dim", "size", "stride", "numel", "sym_", "is_")
-READS_A_PART = ("index", "gather", "embedding", "_embedding_bag", "grid_sampler", "_index_put")
-READS_A_PART += ("scatter", "nll_loss_forward", "batch_norm_gather_stats")
+NO_KERNEL += ("resize", "device", "dim", "size", "stride", "numel", "sym_", "is_")
 # The host reads a solver's status. linalg.inv, solve and cholesky do so by the last of these
 CHECKED_ON_THE_HOST = ("_linalg_svd", "_linalg_eigh", "linalg_eig", "_linalg_check_errors")
 # {function: the share of a mask that its `nonzero` finds set}. Means of moge's alignments on
@@ -305,34 +264,11 @@ CHECKED_ON_THE_HOST = ("_linalg_svd", "_linalg_eigh", "linalg_eig", "_linalg_che
 SHARES = {"candidates": 0.6, "survivors": 0.08}
 
 
-def least_seconds(gpu: GPU, moved: float, flops: float, precision: str) -> float:
-    """The least time of a kernel: its start, its bytes or its arithmetic."""
-    return max(2e-6, moved / gpu.bandwidth, flops / (REACHED * getattr(gpu, precision)))
-
-
-def bytes_moved(name: str, sizes: list[int]) -> int:
-    """What an operator reads and writes of tensors with these numbers of bytes."""
-    moved = sum(sizes)
-    if name.startswith(READS_A_PART) and 2 * max(sizes) > moved:
-        return 2 * (moved - max(sizes))
-    return moved
-
-
-def flops_of(function, args, kwargs, out) -> int:
-    if function is aten.convolution_backward.default:  # PyTorch's count forgets the groups
-        gradient, images, weight, *_, transposed, _, _, wanted = args
-        positions = images if transposed else gradient
-        return 2 * weight.numel() * (positions.numel() // positions.shape[1]) * sum(wanted[:2])
-    if getattr(function, "overloadpacket", None) in flop_registry:
-        return flop_registry[function.overloadpacket](*args, **kwargs, out_val=out)
-    return 0
-
-
 def running_line() -> str:
     """The innermost line of the project that runs now, or the part of a backward pass."""
     for frame, number in traceback.walk_stack(None):
         name = frame.f_code.co_filename
-        if name.startswith(str(ROOT)) and "site-packages" not in name and name not in _COUNTING:
+        if name.startswith(str(ROOT)) and "site-packages" not in name and name != __file__:
             return f"{name[len(str(ROOT)) + 1 :]}:{number} {frame.f_code.co_name}"
     node = torch._C._current_autograd_node()
     return f"backward of {node.name()}" if node else ""
@@ -345,10 +281,9 @@ class Probe(TorchDispatchMode):
     see SHARES.
     """
 
-    def __init__(self, device: str = "cuda", lines: Counter | None = None, launches: bool = False):
+    def __init__(self, device: str = "cuda", lines: Counter | None = None):
         """device: type of the device whose tensors and operators count. lines: gets the number of
-        kernels that each line of the project launches. launches: also fill `calls`, and raise
-        RuntimeError where a launch exceeds a limit of CUDA.
+        kernels that each line of the project launches.
         """
         super().__init__()
         self.device = device
@@ -356,17 +291,9 @@ class Probe(TorchDispatchMode):
         self.peak = 0
         self.peak_of_passes = 0  # before the optimizer's step, see bench.py
         self.storages = weakref.WeakSet()
-        self.views = 0
-        self.work = []  # (bytes, flops, kind of flops) of each kernel
+        self.kernels = 0
         self.waits = Counter()  # (what, line)
         self.lines = lines
-        self.launches = launches
-        self.calls: list[tuple[Call, str]] = []  # each with its line
-
-    @classmethod
-    def ignore_compile_internals(cls) -> bool:
-        """Compiled regions stay compiled: the probe sees what their code launches."""
-        return True
 
     def hold(self, tensors) -> None:
         """Count tensors that exist already: parameters, optimizer state, the batch."""
@@ -404,10 +331,8 @@ class Probe(TorchDispatchMode):
         for value in tree_leaves(out):
             if isinstance(value, Tensor):
                 self.note_storage(value)
-        if getattr(function, "is_view", False) or name.startswith(NO_KERNEL):
-            self.views += 1
-        elif not name.startswith(NOTHING):
-            self.note_kernel(function, name, args, kwargs, out)
+        if not (getattr(function, "is_view", False) or name.startswith(NO_KERNEL)):
+            self.note_kernel((args, kwargs), out)
         return out
 
     def answer_wait(self, name: str, args: tuple, kwargs: dict):
@@ -452,36 +377,15 @@ class Probe(TorchDispatchMode):
                 result.append(index)
         return result
 
-    def note_kernel(self, function, name: str, args, kwargs, out) -> None:
-        """Count the bytes and the arithmetic of an operator that runs on the device."""
-        here = lambda value: isinstance(value, Tensor) and value.device.type == self.device
-        results = [value for value in tree_leaves(out) if isinstance(value, Tensor)]
-        tensors = {id(value): value for value in tree_leaves((args, kwargs, out)) if here(value)}
-        if not tensors or (results and not any(map(here, results))):
+    def note_kernel(self, inputs: object, out: object) -> None:
+        """Count an operator if it runs on the device: its results tell, or else its inputs."""
+        tensors = [value for value in tree_leaves(out) if isinstance(value, Tensor)]
+        tensors = tensors or [value for value in tree_leaves(inputs) if isinstance(value, Tensor)]
+        if not any(tensor.device.type == self.device for tensor in tensors):
             return
-        # An expanded one is read once
-        sizes = [min(one.nbytes, one.untyped_storage().nbytes()) for one in tensors.values()]
-        flops = flops_of(function, args, kwargs, out)
-        inputs = [value for value in tree_leaves(args) if isinstance(value, Tensor)]
-        dtypes = [value.dtype for value in inputs if value.is_floating_point()]
-        backend = torch.backends.cudnn if "conv" in name else torch.backends.cuda.matmul
-        kind = "tf32" if backend.allow_tf32 else "single"
-        if dtypes and dtypes[0] in (torch.bfloat16, torch.float16):
-            kind = "half"
-        self.work.append((bytes_moved(name, sizes), flops, kind))
-        if self.launches:
-            line = running_line()
-            self.calls += [(it, line) for it in calls_of(function, args, kwargs, out, flops, kind)]
+        self.kernels += 1
         if self.lines is not None:
             self.lines[running_line()] += 1
 
     def summary(self) -> dict[str, float]:
-        """Peak memory in GiB, kernels, and the least time of an H100 and its host in ms."""
-        return {
-            "peak_gib": self.peak / 2**30,
-            "kernels": len(self.work),
-            "device_ms": 1e3 * sum(least_seconds(GPUS["h100"], *work) for work in self.work),
-            # Eager PyTorch needs so long to ask for the kernels
-            "host_ms": 4.5e-3 * len(self.work) + 1e-3 * self.views,
-            "tflop": sum(flops for _, flops, _ in self.work) / 1e12,
-        }
+        return {"peak_gib": self.peak / 2**30, "kernels": self.kernels}

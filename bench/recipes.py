@@ -7,6 +7,7 @@ data.
 """
 
 import importlib
+import json
 import math
 import sys
 from collections.abc import Callable, Iterable
@@ -36,6 +37,7 @@ from pi3.training.pi3x_conditions import NAMES
 from pi3.training.sharding import shard
 
 ROOT = Path(__file__).resolve().parents[1]
+MEASURED = json.loads((ROOT / "bench" / "measured.json").read_text(encoding="utf-8"))
 
 
 class Recipe(NamedTuple):

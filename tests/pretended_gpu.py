@@ -19,8 +19,7 @@ Not simulated, and what happens instead:
 - CUDA's kernels and cuDNN, with their rounding, limits of size and dtype, and order of sums: the
   CPU's kernels run, and 16-bit products are summed in float32.
 - Flash and memory-efficient attention: PyTorch's unfused attention runs.
-- Inductor's kernels: torch.compile stops after Dynamo and AOTAutograd. bench/generated.py generates
-  the kernels and compiles them for sm_90, without running them.
+- Inductor's kernels: torch.compile stops after Dynamo and AOTAutograd.
 - lbm's compiled Triton kernel: it fails to load, so lbm falls back to plain PyTorch; with
   TRITON_INTERPRET=1 it is interpreted. Another test compiles it for an A100 and an H100.
 - CUDA graphs: a capture records the operators with their tensors and refuses waits; a replay runs
@@ -29,8 +28,7 @@ Not simulated, and what happens instead:
 - NCCL, and any device but cuda:0: ranks share the one card and communicate by gloo.
 - Random orders of sums: `deterministic` only refuses the kernels that a real card refuses.
 - Races between streams, or with non_blocking copies: everything is finished when a call returns.
-- Speed, waits and running out of memory: bench/imagined_gpu.py counts kernels, waits and bytes, and
-  bench/launches.py notes their grids and checks CUDA's limits of size.
+- Speed, waits and running out of memory: bench/imagined_gpu.py counts kernels, waits and bytes.
 - Selecting NCCL, expandable_segments, the switches of cuDNN and TF32, and onnxruntime's GPU
   provider: this code runs, but has no effect.
 """

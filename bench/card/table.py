@@ -1,7 +1,6 @@
 """The table of `make gpu`, with the official code's figures where that was timed on the card."""
 
-import json
-from pathlib import Path
+from bench.recipes import MEASURED
 
 from .turns import Result
 
@@ -10,8 +9,9 @@ _COLUMNS = "part | seconds | range | official | ratio | GiB | kernel s | launche
 
 def official_seconds(card: str) -> dict[str, float]:
     """{part: the official code's time} on a card of this name; {} if it was not measured."""
-    stored = json.loads(Path(__file__).with_name("official.json").read_text(encoding="utf-8"))
-    return {name: part["s"] for name, part in stored.get(card, {}).get("parts", {}).items()}
+    if card != MEASURED["card"]:
+        return {}
+    return {name: part["official"]["s"] for name, part in MEASURED["parts"].items()}
 
 
 def table(results: dict[str, Result], official: dict[str, float]) -> str:

@@ -76,14 +76,6 @@ WAITS = {
     "pi3/nets/geometry.py nearest_rotation: _linalg_svd": "PyTorch checks that it has converged",
 }
 
-# {kernel above 64 MB that leaves a few of the 132 multiprocessors idle: why}. So many blocks still
-# reach the memory's bandwidth
-NARROW = {
-    r"\(1, 128, 160, 368\), batch_norm_backward_kernel: .* on 128 blocks": "an instance norm",
-    r"solve_scale: cumsum.* on 1[12]\d blocks": "moge's data decides on the number of rows",
-    r"GatherBackward0: scatter_add \(3, 2, ": "it writes a few samples of the patches counted",
-}
-
 
 @pytest.mark.expensive
 def test_tiny_steps(tmp_path):
@@ -108,49 +100,18 @@ def test_short_steps(tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize("recipe", RECIPES)
 def test_published_steps(recipe, tmp_path):
-    """Also that no kernel moves more than 64 MB on fewer blocks than there are multiprocessors."""
-    for row in steps(tmp_path, recipe, "--estimate"):
+    for row in steps(tmp_path, recipe):
         check(row, FULL[recipe])
-        check_grids(row)
         launches, waits = MOST.get(recipe, (math.inf, 16))
         assert row["kernels"] <= launches and row["wait_count"] <= waits
 
 
-@pytest.mark.slow
-def test_shared_batch_norms_use_the_whole_gpu(tmp_path):
-    """They have other kernels than those of a single process. The cost volume is as published."""
-    (row,) = steps(tmp_path, "stereo", *SMALL["stereo"].split(), "--ranks", 8, "--estimate")
-    check_grids(row)
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(1800)
-@pytest.mark.parametrize("recipe", TINY)
-def test_every_generated_kernel_compiles_for_sm_90(recipe, tmp_path):
-    """Of the forward and the backward pass. Compiling adds no wait and saves launches."""
-    options = [recipe, *TINY[recipe][0].split()]
-    if recipe == "stereo":  # one iteration saves less than the conversion of the weights costs
-        options.append("train_iters=3")
-    words = [*options, "compile=false", *options, "compile=true", "--cubins"]
-    eager, compiled = steps(tmp_path, *words, timeout=1700)
-    assert compiled["graphs"] >= compiled["backward_graphs"] > 0
-    assert compiled["cubins"] > 10
-    assert compiled["kernels"] < eager["kernels"]
-    assert compiled["wait_count"] == eager["wait_count"]
-    print(recipe, {key: value for key, value in compiled.items() if key != "waits"})
-
-
-def steps(folder, *words, timeout: float = 800) -> list[dict]:
+def steps(folder, *words) -> list[dict]:
     """Figures of steps on an imagined GPU. An error of device, dtype or operator ends them."""
     words = [*words, "--out", folder / "figures.json"]
-    output = run("bench/bench.py", *words, timeout=timeout)
-    assert "simulated H100" in output and "compile: not used" not in output
+    output = run("bench/bench.py", *words, timeout=800)
+    assert "simulated H100" in output
     return json.loads((folder / "figures.json").read_text())["rows"]
-
-
-def check_grids(row: dict) -> None:
-    is_known = lambda kernel: any(re.search(pattern, kernel) for pattern in NARROW)
-    assert not [kernel for kernel in row["narrow"] if not is_known(kernel)]
 
 
 def check(row: dict, memory: float) -> None:

@@ -5,11 +5,10 @@ import re
 from types import SimpleNamespace
 
 import pytest
-from runs import call, readme_commands, run
+from runs import call, readme_commands, run, section
 
 from bench import plan
-from bench.imagined_gpu import GPUS
-from bench.recipes import RECIPES, read_config, recipe_words
+from bench.recipes import MEASURED, RECIPES, read_config, recipe_words
 
 
 @pytest.mark.rule
@@ -17,20 +16,37 @@ def test_figures_in_the_manual_are_those_of_the_plans():
     plans = plan.read_plans()
     assert plans.keys() == RECIPES.keys()
     assert plan.PAGE.read_text() == plan.document(plans), "run python bench/plan.py --table"
-    launches = plan._launch_table(plans).splitlines()
-    assert [line.split(" | ")[0] for line in launches[2:]] == [f"| {name}" for name in plans]
 
 
-def counted(gigabytes: float, update: float = 0, **more) -> SimpleNamespace:
-    """A probe whose passes, and whose update of the weights, peak at so many GB."""
-    peak = max(gigabytes, update) * 2**30
-    return SimpleNamespace(peak=peak, peak_of_passes=gigabytes * 2**30, **more)
+@pytest.mark.rule
+def test_the_table_of_the_manual_is_the_measured_one():
+    rows = re.findall(r"^\|.*\d; .*", section("results", "Speed on a GPU"), re.M)
+    for row, part in zip(rows, MEASURED["parts"].values(), strict=True):
+        expected = [(part[side]["s"], part[side]["gib"]) for side in ("official", "ours")]
+        if "tuned" in part:
+            expected.append((part["tuned"]["s"], part["tuned"]["reserved_gib"]))
+        pairs = re.findall(r"([\d.]+); ([\d.]+)", row)
+        assert [(float(seconds), float(gib)) for seconds, gib in pairs] == expected
+
+
+@pytest.mark.rule
+@pytest.mark.parametrize("recipe", RECIPES)
+def test_the_measured_peaks_are_within_the_planned_ranges(recipe):
+    ways = plan.read_plans()[recipe]["checkpointing"]
+    for setting in ("ours", "tuned"):
+        step = MEASURED["parts"][f"step {recipe}"][setting]
+        low, high = ways[json.dumps(step["checkpointing"])]["memory_gb"]
+        assert low <= step["reserved_gib"] <= high
 
 
 def count_with(monkeypatch, gigabytes, update: float = 0) -> None:
-    """The planner counts gigabytes(cfg) for a step without kernels."""
-    counts = {"work": [], "waits": {}, "summary": lambda: {"host_ms": 50}}
-    imagine = lambda system, cfg, ranks: (counted(gigabytes(cfg), update, **counts), None)
+    """The planner counts gigabytes(cfg) for the passes, and `update` for the weights' update."""
+
+    def imagine(system, cfg, ranks):
+        passes = gigabytes(cfg) * 2**30
+        peak = max(passes, update * 2**30)
+        return SimpleNamespace(peak=peak, peak_of_passes=passes, kernels=7, waits={"here": 3}), None
+
     monkeypatch.setattr(plan, "imagine", imagine)
 
 
@@ -48,14 +64,14 @@ def test_the_largest_batch_where_small_ones_peak_in_the_update(update, monkeypat
 @pytest.mark.parametrize("total", [[], ["total_batch_size=24"]])
 def test_the_advised_batch_fits_with_the_gradients_that_accumulation_keeps(total, monkeypatch):
     """As in pi3's own.yaml. From the second micro-batch on, the gradients are in memory too."""
-    count_with(monkeypatch, lambda cfg: 8 + cfg.batch_size + 2.5 * (cfg.accumulation > 1))
+    count_with(monkeypatch, lambda cfg: 8 + cfg.batch_size + 3 * (cfg.accumulation > 1))
     words = ["--config", "pi3/configs/own.yaml", *total]
     result = plan.plan("pi3", words, "4090", 1)
-    assert result["checkpointing"]["true"]["largest_batch"]["24"][0] == 6
+    assert result["checkpointing"]["true"]["largest_batch"]["24"][0] == 10
     advised = re.findall(r"\w+=\w+", plan.advice(result))
-    assert "batch_size=3" in advised
+    assert "batch_size=6" in advised
     followed = plan.plan("pi3", [*words, *advised], "4090", 1)
-    assert followed["accumulation"] == 8 and plan.advice(followed).startswith("It fits.")
+    assert followed["accumulation"] == 4 and plan.advice(followed).startswith("It fits.")
 
 
 @pytest.mark.parametrize("command", readme_commands(plan.PAGE))
@@ -70,57 +86,38 @@ def test_the_commands_of_the_manual_give_a_plan(command, monkeypatch, capsys):
 
 def test_plan(monkeypatch):
     """Counts of two small batches are continued to the configured one, here of 8 images."""
-
-    def imagine(system, cfg, ranks):
-        gigabytes = 1 + cfg.batch_size * (0.5 if cfg.checkpointing else 2)
-        work = [(0.01 * cfg.batch_size * GPUS["h100"].bandwidth, 0, "half")]
-        counts = {"waits": {"here": 3}, "summary": lambda: {"host_ms": 50}}
-        return counted(gigabytes, work=work, **counts), None
-
-    monkeypatch.setattr(plan, "imagine", imagine)
+    count_with(monkeypatch, lambda cfg: 1 + cfg.batch_size * (0.5 if cfg.checkpointing else 2))
     words = ["--config", "pi3/configs/tiny.yaml", "batch_size=8"]
     result = plan.plan("pi3", words, "v100", 1)
     kept, again = (result["checkpointing"][way] for way in ("false", "true"))
     assert kept["memory_gb"] == pytest.approx([share * 17 for share in plan.MEMORY])
     assert again["memory_gb"] == pytest.approx([share * 5 for share in plan.MEMORY])
-    slower = GPUS["h100"].bandwidth / GPUS["v100"].bandwidth
-    assert kept["step_s_on"]["h100"][0] == pytest.approx(0.08)
-    assert kept["step_s"][0] == pytest.approx(0.08 * slower)
     largest = (32 - plan.CONTEXT) / plan.MEMORY[1] - 1
     assert again["largest_batch"]["32"][0] == int(largest / 0.5)
-    hours = result["steps"] * 0.08 * slower / 3600
-    assert result["steps"] == 1000 and kept["gpu_hours"][0] == pytest.approx(hours)
+    assert (kept["launches"], kept["waits"]) == (7, 3)
     assert "CUDA 12.6" in plan.screen(result)
-    assert (kept["launches"], kept["waits"], kept["host_s"]) == (1, 3, [0.05, 0.2])
-    assert "the bottleneck is the GPU" in plan.screen(result)
-    # Small batches are bound by the host, whose time does not grow with them
-    small = plan.plan("pi3", [*words, "batch_size=4"], "h100", 1)["checkpointing"]["false"]
-    assert small["kernels_s"] == pytest.approx(0.04) and small["step_s"][0] == pytest.approx(0.05)
-    assert plan.limit(small) == "the CPU (0.05 to 0.2 s)"
-    borderline = {"host_s": [0.1, 0.4], "kernels_s": 0.2, "launches": 20000}
-    assert plan.limit(borderline).endswith("(0.1 to 0.4 s) if a launch takes over 10 us")
+    assert result["h200"] is None and "hours" not in plan.screen(result)
 
 
-def test_a_plan_with_compile_counts_the_generated_code(monkeypatch):
-    def probe(launches):
-        counts = {"waits": {}, "summary": lambda: {"host_ms": launches}}
-        return counted(1, work=[(0, 0, "half")] * launches, **counts)
+def test_times_are_the_measured_ones_for_the_samples_of_a_step(monkeypatch):
+    count_with(monkeypatch, lambda cfg: cfg.batch_size)
+    words = ["--config", "pi3/configs/train_pi3_highres.yaml", "batch_size=12"]
+    result = plan.plan("pi3", words, "4090", 2)
+    assert result["h200"]["step_s"] == pytest.approx([0.997 / 2, 1.76 / 2])
+    assert result["h200"]["gpu_hours"][1] == pytest.approx(1.76 * 64_000 / 3600)
+    assert "On H200s" in plan.screen(result) and "18 to 31 GPU hours" in plan.screen(result)
 
-    sizes = []
 
-    def imagine_compiled(system, cfg, ranks):
-        sizes.append(cfg.batch_size)
-        return probe(40), SimpleNamespace(graphs=2)
-
-    monkeypatch.setattr(plan, "imagine", lambda _, cfg, ranks: (probe(100), None))
-    monkeypatch.setattr(plan, "imagine_compiled", imagine_compiled)
-    monkeypatch.setattr(plan, "largest_batch", lambda *_: 8)
-    words = ["--config", "pi3/configs/tiny.yaml", "batch_size=8"]
-    for option, launches, mode in (("false", 100, "Without"), ("true", 40, "With")):
-        result = plan.plan("pi3", [*words, f"compile={option}"], "h100", 1)
-        assert [way["launches"] for way in result["checkpointing"].values()] == [launches] * 2
-        assert f"{mode} compile, the bottleneck is" in plan.screen(result)
-    assert sizes == [8, 8]
+@pytest.mark.parametrize(
+    "words, recipe",
+    [
+        ("--config moge/configs/v2.json steps=5", "moge-v2"),
+        ("--config=stereo/configs/default.yaml", "stereo"),
+        ("--config moge/configs/v2.json --config moge/configs/own.yaml", None),
+    ],
+)
+def test_only_a_published_recipe_has_a_time(words, recipe):
+    assert plan.recipe_of(words.split()) == recipe
 
 
 @pytest.mark.slow
@@ -132,7 +129,7 @@ def test_plan_of_a_command_line():
     ways = result["checkpointing"]
     assert ways["true"]["memory_gb"][0] < ways["false"]["memory_gb"][0] < 1
     assert ways["true"]["largest_batch"]["32"][0] > result["batch_size"]
-    assert result["steps"] == 1000 and 0 < ways["true"]["gpu_hours"][0] < 1
+    assert result["steps"] == 1000
 
 
 def test_a_plan_has_the_total_batch_size_on_any_number_of_gpus(monkeypatch):
@@ -159,12 +156,7 @@ def planned(system: str, gigabytes: float, again: float) -> dict:
     for way, need in (("false", gigabytes), ("true", again)):
         largest = {size: plan.largest_batch(size, 1, (need - 1) / 4, 1.5) for size in (24, 40, 80)}
         sizes = {str(size): [batch] * 2 for size, batch in largest.items()}
-        ways[way] = {
-            "memory_gb": [need, 1.5 * need],
-            "largest_batch": sizes,
-            "step_s": [1.0, 2.0],
-            "gpu_hours": [1000.0, 4000.0],
-        }
+        ways[way] = {"memory_gb": [need, 1.5 * need], "largest_batch": sizes}
     return {
         "system": system,
         "gpu_gb": 24,
@@ -185,17 +177,15 @@ def test_advice():
 @pytest.mark.parametrize(
     "need, answer",
     [
-        (10, "It fits. It also fits with checkpointing=false, which is 1.25 times as fast."),
-        (20, "It fits. It may also fit with checkpointing=false, which is 1.25 times as fast."),
+        (10, "It fits. It also fits with checkpointing=false, which is faster."),
+        (20, "It fits. It may also fit with checkpointing=false, which is faster."),
         (30, "It fits."),
+        (3, "It fits."),
     ],
 )
 def test_advice_on_turning_checkpointing_off(need, answer):
     result = planned("stereo", need, 3) | {"configured": "true"}
-    result["checkpointing"]["true"]["step_s"] = [1.25, 2.5]
     assert plan.advice(result) == answer
-    card = {10: 24, 20: 40, 30: 80}[need]
-    assert plan.without_checkpointing(result) == f"1.25 times as fast; fits {card} GB"
 
 
 def test_the_smallest_advised_batch_of_pi3_holds_a_sample():

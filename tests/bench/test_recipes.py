@@ -53,19 +53,6 @@ def test_the_most_tokens():
     assert network_inputs("moge", tiny("moge", options))[1] == 90
 
 
-@pytest.mark.parametrize(
-    "system, options, share",
-    [
-        ("stereo", SIZES, 5 / 9),
-        ("stereo", AREAS, 5 / 8),
-        ("moge", "model.num_tokens_range=[30,90]", 2 / 3),
-    ],
-)
-def test_hours_are_those_of_the_mean_step(system, options, share):
-    cfg = read_config(system, tiny(system, options))
-    assert plan.take_largest_size(system, cfg) == pytest.approx(share)
-
-
 def test_take_largest_size_sets_the_ranges_of_moge():
     cfg = read_config("moge", tiny("moge", f"{AREAS} model.num_tokens_range=[30,90]"))
     plan.take_largest_size("moge", cfg)
