@@ -19,6 +19,6 @@ def program(*names: str) -> dict:
 
 def in_one_process(tmp_path_factory) -> dict:
     """The results of the programs that several test files need, which share the slow start."""
-    names = "operators", "memory", "stereo_inference"
+    names = "memory", "stereo_inference"
     make = lambda file: file.write_text(json.dumps(program(*names)))
     return json.loads(once(tmp_path_factory, "imagined_programs", make).read_text())
