@@ -26,7 +26,8 @@ def progress_bar(
     """
     options["disable"] = options.get("disable") or os.environ.get("RANK", "0") != "0"
     if is_terminal():
-        return tqdm(items, title, total, **{"leave": None} | options)  # only the outermost stays
+        options.setdefault("leave", None)  # only the outermost stays
+        return tqdm(items, title, total, **options)  # pyright: ignore - `items` may be None
     options |= {"file": _Lines(), "position": 0, "leave": False, "smoothing": 0}
     options |= {"delay": _LOG_EVERY, "mininterval": _LOG_EVERY, "miniters": 0}
     bar = tqdm(items, title, total, **options)

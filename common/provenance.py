@@ -264,7 +264,7 @@ def about_weights(
     return {"config": arguments} | {key: value for key, value in optional.items() if value}
 
 
-def save_loaded(model: nn.Module, path: str | Path, locate: _Locate) -> None:
+def save_loaded(model: Any, path: str | Path, locate: _Locate) -> None:
     """Writes a model from `load_model` with its arguments, settings and licences. See `loaded`."""
     model = loaded(model)
     if Path(path).is_dir() or Path(path).with_name("latest.pt").is_file():
