@@ -2,7 +2,7 @@
 
 A new run is refused if a sample has the same path in both, or if over a tenth of its held-out
 samples have an image that is trained on. Fewer are left out of the scores, as public sets have such
-duplicates. Blank images do not count, and only images with equal file sizes are read. A run lists
+duplicates. Black images do not count, and only images with equal file sizes are read. A run lists
 all images that have been in its training sets, or in those of the run it started from, in
 
     WORKSPACE/checkpoint/trained_on.json    {"images": [[size, checksum], ...]}
@@ -25,7 +25,6 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn, TypeVar
 
-import numpy as np
 
 from . import dist
 from .errors import caught
@@ -203,6 +202,10 @@ class HeldOut:
         count = f"{len(self.found)} of {self._count()} {self._kind} samples are trained on"
         return f"{count}, such as {_name(sample)} {where}"
 
+    def warning(self, is_kept: bool) -> str:
+        effect = "the scores are too optimistic" if is_kept else "they are left out of the scores"
+        return f"WARNING: {self.describe()}: {effect}"
+
     def refuse(self) -> NoReturn:
         option = "--val null" if self._kind == "validation" else "--val.keep off"
         raise ValueError(f"{self.describe()}: hold out other samples, or pass {option}")
@@ -251,9 +254,11 @@ class HeldOut:
 
 
 def _is_blank(image: Image) -> bool:
-    """Whether an image has one colour, like the black frame with which many recordings begin."""
+    """Whether an image is evenly black, like the frame with which many recordings begin."""
     with suppress(OSError, ValueError):
-        return not isinstance(image, tuple) and not np.ptp(read_image(image), axis=(0, 1)).any()
+        if not isinstance(image, tuple):
+            pixels = read_image(image)
+            return bool(pixels.min() == pixels.max() <= 16)  # a video's black can be 16
     return False
 
 
@@ -309,8 +314,7 @@ def find_trained(
         held_out.check_earlier(ids, f"in {weights}")
         if held_out.found:
             is_kept = is_benchmark or held_out.has_too_many()
-            effect = "the scores are too optimistic" if is_kept else "they are left out"
-            print(f"WARNING: {held_out.describe()}: {effect}")
+            print(held_out.warning(is_kept))
             about = {"trained_on": {"samples": len(held_out.found), "left_out": not is_kept}}
             found = {} if is_kept else dict(enumerate(held_out.places())), about
     return dist.gather(found)[0]

@@ -245,7 +245,7 @@ class RunData:
         """Adds the validation data.
 
         sets_of: lists the individual sets in `held_out` or in the reference data.
-        without: returns either of them without some samples of each set; empty if none is left.
+        without: returns either of them without some samples of each set.
         """
         self.held_out = held_out
         self._without = without
@@ -300,7 +300,7 @@ class RunData:
         """Logs each training set's fraction of the samples, and the extra keys of each user class.
 
         Raises ValueError if held-out samples are in the training data, except with `overfit` or
-        `may_overlap`. is_new: false if a run resumes with its data. It then leaves them out.
+        `may_overlap`. is_new: false if a run resumes with its data. Then too many only warn.
         """
         parts = [it.part for it in self.opened if it.role == "train" and it.part]
         for line in describe_shares(parts, self.cfg.data.replay if self._replay_scenes else 0):
@@ -341,9 +341,9 @@ class RunData:
             # To measure forgetting, the reference may well be what the initial weights have learnt
             before = earlier if name == "held_out" else set()
             dist.first(partial(self._judge, held_out, before, where))
-            places = dist.gather(held_out.places())[0]
+            places = dist.gather([] if held_out.has_too_many() else held_out.places())[0]
             if any(places):
-                setattr(self, name, self._without(getattr(self, name), places) or ())
+                setattr(self, name, self._without(getattr(self, name), places))
         if not dist.is_main():
             return lambda: None
         return partial(overlap.write_trained, folder, earlier, self._training_images, self._say)
@@ -357,7 +357,7 @@ class RunData:
         if self._is_new and held_out.has_too_many():
             held_out.refuse()
         if held_out.found:
-            self._say(f"WARNING: {held_out.describe()}: they are left out of the scores")
+            self._say(held_out.warning(is_kept=held_out.has_too_many()))
 
     def _describe_scored(self, opened: Opened) -> str:
         root = config.find(self.cfg, opened.option)

@@ -65,13 +65,13 @@ def with_held_out(sets: RunData, held_out: str | None) -> RunData:
     return sets
 
 
-def without_videos(root: str, dataset: str, places: Places) -> str | None:
-    """Returns `root`, which leaves out the videos at `places`; None if those are all."""
+def without_videos(root: str, dataset: str, places: Places) -> str:
+    """Returns `root`, which leaves out the videos at `places`."""
     opened = _OpenRoot(root)
     opened.clips = open_clips(root, dataset)
     names = video_names(opened, dataset)
     opened.left_out = {names[place] for place, _ in places}
-    return opened if len(opened.left_out) < len(names) else None
+    return opened
 
 
 def opened_videos(root: str, dataset: str, option: str = "val.root") -> Opened:

@@ -129,7 +129,7 @@ def test_earlier_training_data_is_remembered(tmp_path, tmp_path_factory):
     (data / ".train.txt").write_text("\n".join(others))
     (data / ".val.txt").write_text((data / ".val.txt").read_text() + "renamed\n")
     grandchild = tmp_path / "week2/checkpoint/00000001.pt"
-    (line,) = warnings_in(run("week1", max_steps=2))  # a resume goes on without it
+    (line,) = warnings_in(run("week1", max_steps=2))  # a resume goes on
     assert "1 of 2 validation" in line and f"{data}/renamed before this resume" in line
     output = run("week2", init=tmp_path / "week1", code=2)
     assert re.search(f"1 of 2 .*renamed in {tmp_path}/week1", output)

@@ -79,6 +79,7 @@ LISTERS = {
 
 @pytest.mark.expensive
 @pytest.mark.parametrize("name", one_of(NAMES, "moge", "pi3", long=LARGEST))
+@pytest.mark.usefixtures("copies_allowed")
 def test_each_set_is_opened_once(name, tmp_path, tmp_path_factory, monkeypatch):
     system = SYSTEMS[name]
     data = tiny_data(tmp_path_factory, name)

@@ -398,7 +398,7 @@ def test_formats_that_are_not_written_again_are_set_aside(command, start, tmp_pa
 def test_an_image_and_a_video_of_one_name_lose_no_result(order, start, tmp_path):
     contents = set()
     for words in 2 * ["{in}/0000.mp4 --fov_x 50", "{in}/left/0000.png --glb"][::order]:
-        assert start(f"moge/infer.py {MOGE} {words} --out out")[0] == 0
+        assert start(f"moge/infer.py {MOGE} {words} --out out --overwrite")[0] == 0
         found = files_in(tmp_path / "out")
         assert contents <= set(found.values())
         contents = {it for name, it in found.items() if not name.endswith("fov.json")}

@@ -107,6 +107,7 @@ def logged(workspace: Path, key: str = "loss/loss") -> list[float]:
 
 
 @pytest.mark.expensive
+@pytest.mark.usefixtures("copies_allowed")
 def test_a_class_trains_validates_and_resumes_as_its_files_do(mine, tmp_path):
     source = Path(shutil.copy(mine, tmp_path))
     files, clips = mine.with_name("files"), f"{source}:Clips"
@@ -211,6 +212,7 @@ def test_held_out_samples_have_the_further_keys(mine, query_mode):
 
 
 @pytest.mark.expensive
+@pytest.mark.usefixtures("copies_allowed")
 def test_replay_and_val_keep_take_classes_and_the_loss_gets_every_key(mine, tmp_path, monkeypatch):
     batches = []
 
@@ -298,6 +300,7 @@ def test_a_million_clips_open_at_once(mine):
 
 
 @pytest.mark.expensive
+@pytest.mark.usefixtures("copies_allowed")
 def test_a_fourth_channel(mine, tmp_path):
     clips = f"{mine}:WithDepth"
     options = {"val__videos": 1, "model__in_channels": 4, "vis_every": 2}

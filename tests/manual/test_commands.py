@@ -78,6 +78,8 @@ def lbm_inputs(place: Path, tmp_path_factory) -> None:
     for name, sequence in (("one", "0000"), ("two", "0001")):
         folder = place / "my_clips" / name
         shutil.copytree(clips / "movi_f" / sequence / "frames", folder / "frames")
+        for path in folder.glob("frames/*"):  # other images than those of the first training
+            write_image(path, 255 - read_image(path))
         truth = np.load(clips / "movi_f" / sequence / f"{sequence}.npy", allow_pickle=True).item()
         labels = {"tracks": truth["coords"].swapaxes(0, 1) - 0.5, "visible": ~truth["visibility"].T}
         np.savez(folder / "tracks.npz", frames=[f"{t:03d}.png" for t in range(6)], **labels)
@@ -185,8 +187,8 @@ def moge_inputs(place: Path, tmp_path_factory) -> None:
     photo = read_image(images / "val/0000/image.jpg")
     write_image(place / "photos/a.jpg", photo)
     write_image(place / "panorama.jpg", np.tile(photo, (1, 2, 1))[:, :128])
-    for name in ("000", "001"):
-        write_image(place / f"my_rgbd/color/{name}.jpg", photo)
+    for name, image in (("000", photo), ("001", photo[:, ::-1])):
+        write_image(place / f"my_rgbd/color/{name}.jpg", image)
         put(place / f"my_rgbd/depth/{name}.png", np.full((64, 80), 1500, np.uint16))
     np.savetxt(place / "my_rgbd/intrinsics.txt", [[70, 0, 39.5], [0, 70, 31.5], [0, 0, 1]])
     sets = {"mine": {"path": "data/my_set", "split": ".val.txt", "width": 56, "height": 42}}

@@ -170,6 +170,7 @@ def test_a_mixture_has_all_keys_in_a_loader_of_the_users(file, images, capsys):
 
 
 @pytest.mark.expensive
+@pytest.mark.usefixtures("copies_allowed")
 def test_extra_keys_reach_loss_network_validation_and_drawing(file, images, tmp_path, monkeypatch):
     batches, inputs = [], []
 

@@ -57,6 +57,7 @@ def test_two_stages_evaluation_and_inference(renders, tmp_path):
     inputs = tmp_path / "inputs"
     inputs.mkdir()
     shutil.copy(renders / "000" / "00001" / "rgb_000_front.png", inputs / "owl.png")
+    (one / "checkpoint/trained_on.json").unlink()  # stage 1 has held out nothing
     changes = f"init={one} val.objects=2 val.pictures={inputs} data.clip_resize=tensor_noaa"
     output = run(*small(renders, two, changes, config="joint"), ranks=2)
     assert "tensors of *_joint_mid.*" in output and "val 2/2  normal error" in output

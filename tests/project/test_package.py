@@ -108,6 +108,8 @@ def fine_tuning(tmp_path: Path) -> list[str]:
     shutil.copy(data / ".train.txt", tmp_path / "run/generated/.val.txt")
     words = f"--config moge/configs/own.yaml --init small data.datasets.0.path={data} max_steps=1"
     words += f" val.datasets.0.path={shutil.copytree(data, tmp_path / 'held_out')}"
+    for path in tmp_path.glob("held_out/**/image.jpg"):  # copies would be refused
+        path.write_bytes(path.read_bytes() + b"\0")
     words += " val.datasets.0.split=.train.txt val.images=1 data.check=false accumulation=1"
     words += f" workers=0 workspace={tmp_path}/run"
     return ["-m", "trainers3d.moge.train", *words.split()]

@@ -309,6 +309,7 @@ def stereo_from_small(tmp_path, disparities, *words: str, code: int = 0) -> str:
 
 
 @pytest.mark.expensive
+@pytest.mark.usefixtures("copies_allowed")
 def test_a_run_trains_and_validates_on_the_range_of_its_weights(tmp_path):
     near = 7 * [8]
     output = stereo_from_small(tmp_path, {"train": [*near, 90], "val": [*near, 70]})
@@ -329,6 +330,7 @@ def test_a_run_refuses_to_lose_many_labels_to_the_range_of_its_weights(part, tmp
 
 
 @pytest.mark.expensive
+@pytest.mark.usefixtures("copies_allowed")
 def test_a_run_stops_at_once_if_no_held_out_label_is_in_range(tmp_path):
     disparities = {"train": [8], "val": [70]}
     output = stereo_from_small(tmp_path, disparities, "data.max_disparity=64", code=2)

@@ -253,6 +253,7 @@ def test_each_view_has_its_mask_and_only_the_right_one_moves(file):
 
 
 @repetition
+@pytest.mark.usefixtures("copies_allowed")
 def test_replay_and_validation_keep_further_keys(file, folder, tmp_path, monkeypatch):
     seen = []
 
@@ -296,6 +297,7 @@ def test_a_key_that_a_loss_lacks_is_named(part, file, tmp_path, monkeypatch):
 
 
 @repetition
+@pytest.mark.usefixtures("copies_allowed")
 def test_a_further_input_reaches_the_network_everywhere(file, tmp_path, monkeypatch):
     forward = model.FoundationStereo.forward
     calls = []

@@ -147,6 +147,8 @@ def place(tmp_path_factory):
     place = tmp_path_factory.mktemp("settings")
     for part in ("train", "val"):
         write_pair(place / part, "0", [LEFT, RIGHT], [TRUTH])
+    for path in place.glob("train/left/rgb/*"):  # so that it is no copy of the held-out file
+        path.write_bytes(path.read_bytes() + b"\0")
     shutil.copy(ROOT / "stereo/base.safetensors", place / "copy.safetensors")
     train(place, "run", f"init={place}/copy.safetensors", "val.iters=2", "steps=1")
     return place

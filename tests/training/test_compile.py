@@ -31,7 +31,6 @@ def test_bench_compiles_what_the_trainer_compiles(name, tmp_path, tmp_path_facto
         return function
 
     monkeypatch.setattr(torch, "compile", record)
-    monkeypatch.setattr(f"{name}.training.compiling.report_failures", print)  # a global effect
     options = {"max_steps": 1, "workers": 0, "compile": "true"}
     if name == "moge":  # bench/ takes its size from the area
         options["config"] = tmp_path / "area.yaml"
@@ -49,7 +48,6 @@ def test_bench_compiles_what_the_trainer_compiles(name, tmp_path, tmp_path_facto
 def test_bench_compiles_the_unet(monkeypatch):
     compiled = []
     monkeypatch.setattr(torch.nn.Module, "compile", lambda module, **_: compiled.append(module))
-    monkeypatch.setattr("mvdiff.training.compiling.report_failures", print)
     cfg = read_config("mvdiff", ["compile=true", "amp=off", "ema=false"])
     with torch.device("meta"):  # bench/ has it at the published size only
         trained = [configured_step("mvdiff", cfg, "meta", compiling=it)[1] for it in (False, True)]
