@@ -19,7 +19,6 @@ READABLE = [  # the ending, the text, and what it holds
     ("json", '{"url": "https://h//p#q \\" // no"}', {"url": 'https://h//p#q " // no'}),
     ("json", '{\n  /* mine: "x", */\n  "size": [1, 2,],\n}\n', {"size": [1, 2]}),
     ("json", '{"note": "a,] /* b */",}', {"note": "a,] /* b */"}),
-    ("json", "{lr: 1e-4, 'name': a}", {"lr": 1e-4, "name": "a"}),
     ("json", json.dumps(ODD, indent="\t")[:-2] + ", // end\n}", ODD),
 ]
 

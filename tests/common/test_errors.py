@@ -14,7 +14,7 @@ from common.files import disk
 @pytest.mark.parametrize(
     ("file", "line", "said"),
     [
-        ("lbm/train.py", "raise ValueError('lr is x')", "lr is x"),
+        ("lbm/options.py", "raise ValueError('lr is x')", "lr is x"),
         ("lbm/readers.py", "raise FileNotFoundError('a.png: no such file')", "a.png: no such file"),
         ("common/guard.py", "raise Failure('20 bad steps')", "20 bad steps"),
         # These may be mistakes in the command or in the code
