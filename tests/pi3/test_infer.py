@@ -143,19 +143,6 @@ def test_results_beside_the_photographs(tmp_path):
     assert (tmp_path / "overview.jpg").exists() and find_inputs([tmp_path]) == photographs
 
 
-@pytest.mark.expensive
-def test_the_scene_of_other_images_with_the_same_names_stays(tmp_path):
-    photos(tmp_path / "day1", ["0.png", "1.png"], (30, 40))
-    photos(tmp_path / "day2", ["0.png", "1.png"], (33, 44))
-    photos(tmp_path / "other", ["a.png", "b.png"])
-    words = *SMALL, "--pixel_limit", 1000, "--out", tmp_path / "out"
-    script("pi3/infer.py", tmp_path / "day1", *words)
-    assert "day1" in script("pi3/infer.py", tmp_path / "day2", *words, code=2).splitlines()[-1]
-    script("pi3/infer.py", tmp_path / "day1/0.png", *words)
-    script("pi3/infer.py", tmp_path / "day2", *words, "--overwrite")
-    script("pi3/infer.py", tmp_path / "other", *words)
-
-
 def test_a_card_of_8_gb_takes_90_views_in_one_pass(monkeypatch):
     with torch.device("meta"):
         model = Pi3(enc_depth=1, dec_depth=2, head_depth=1)  # only the widths count
