@@ -93,10 +93,14 @@ def test_official_names_of_keys(tmp_path):
 
 
 def test_configs_of_earlier_versions(tmp_path):
-    """No interval means an epoch."""
+    """Keys that are gone are accepted; no interval means an epoch."""
     path = tmp_path / "config.yaml"
     path.write_text(
         """
+        data:
+          tartanair: {whole_prob: 0.1}
+          scannet: {whole_prob: 0.1, invalid_list: null}
+          folder: {label: ScanNet}
         model: {num_dec_blk_not_to_checkpoint: null}
         train: {iters_per_epoch: 50}
         log: {ckpt_interval: 2}
