@@ -54,6 +54,13 @@ def test_a_run_that_has_stopped_early_stays_finished(train, change):
     assert train(patience=9).first_step == 4 and 8 in steps_in("run")
 
 
+def test_the_last_weights_of_a_run_that_has_stopped_early_are_scored_on_new_labels(train):
+    first = train(patience=1)
+    Path("val.json").write_text("[9]")
+    train(patience=1, validate_every=3)
+    assert weight_in("run") == first.weights[4]
+
+
 def test_a_typed_accumulation_counts_although_the_run_has_fitted_the_same(train):
     train(gpus=2, max_steps=1)
     assert train(max_steps=2).cfg.accumulation == 2
