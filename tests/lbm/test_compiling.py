@@ -49,7 +49,7 @@ def step(model: LBM, batch: dict) -> dict:
 @needs_new_compiler
 @pytest.mark.usefixtures("fresh_compiler")
 @pytest.mark.slow
-def test_one_graph_for_all_lengths_and_a_line_at_the_limit():
+def test_one_graph_for_all_lengths_and_eager_code_at_the_limit():
     model = tiny()
     expected = step(model, clip(1, 3, n=5))
     with counting() as graphs:
@@ -64,7 +64,7 @@ def test_one_graph_for_all_lengths_and_a_line_at_the_limit():
         torch._dynamo.config.cache_size_limit = 1
         assert_agree(step(model, clip(1, 3, n=5)), expected)
     assert len(graphs) == 1
-    assert len(lines) == 2 and "limit of 1 graphs" in lines[1]
+    assert lines == [ON]  # only `auto` replaces the warning of PyTorch by a line of its own
 
 
 @needs_new_compiler
