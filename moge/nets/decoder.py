@@ -36,8 +36,6 @@ def _is_channels_last_on_gpu(x: Tensor) -> bool:
     """CUDA's padding and pixel shuffle would return such maps channels-first, and cuDNN would
     transpose them again: an estimated 6 % of a step of MoGe-2. This padding takes 8 % on an H200.
     """
-    if not isinstance(x, Tensor):  # torch.fx passes no tensor
-        return False
     return x.is_cuda and x.ndim == 4 and x.stride(1) == 1
 
 

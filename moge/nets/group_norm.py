@@ -2,7 +2,7 @@
 
 PyTorch's CUDA kernel computes mean and variance in one thread block per image and group. With one
 group and two images, that uses 2 of an H100's 132 multiprocessors; `var_mean` uses all of them.
-This shortens a training step of MoGe-1 from an estimated 3.2 to 2.0 seconds.
+By estimate, this saves a third of a training step of MoGe-1.
 """
 
 from typing import Any, cast
@@ -19,16 +19,14 @@ class GroupNorm(nn.GroupNorm):
     """
 
     def forward(self, input: Tensor) -> Tensor:
-        if not torch.jit.is_scripting():  # noqa: SIM102 (TorchScript skips only this form)
-            if self._takes_own_moments(input):
-                # Use float32 like autocast, and a contiguous layout like PyTorch's kernel
-                return self._normalize(input.float().contiguous())
+        if self._takes_own_moments(input):
+            # Use float32 like autocast, and a contiguous layout like PyTorch's kernel
+            return self._normalize(input.float().contiguous())
         return F.group_norm(input, self.num_groups, self.weight, self.bias, self.eps)
 
     def _takes_own_moments(self, x: Tensor) -> bool:
-        if not isinstance(x, Tensor) or torch.compiler.is_compiling():  # torch.fx passes no tensor
-            return False
-        if torch.jit.is_tracing():  # a trace with a Python function cannot be saved
+        # A trace with a Python function cannot be saved
+        if torch.compiler.is_compiling() or torch.jit.is_tracing():
             return False
         return x.is_cuda and self.affine and self.weight.dtype == torch.float32
 

@@ -97,8 +97,7 @@ class Upsample(nn.Module):
         doubled = (2 * x.shape[2], 2 * x.shape[3])
         if size is None:
             size = doubled
-        is_on_gpu = isinstance(x, Tensor) and x.is_cuda  # torch.fx passes no tensor
-        if not is_on_gpu or list(size) != list(doubled):
+        if not x.is_cuda or list(size) != list(doubled):
             return self.conv(F.interpolate(x, size=size, mode="nearest"))
         # The same without autocast's float32 copy, and with a backward pass on all multiprocessors
         cells = x[:, :, :, None, :, None].expand(-1, -1, -1, 2, -1, 2)

@@ -11,25 +11,22 @@ from torch import Tensor, nn
 
 class GroupNorm(nn.GroupNorm):
     def forward(self, input: Tensor) -> Tensor:
-        if not torch.jit.is_scripting():  # noqa: SIM102 (TorchScript skips only this form)
-            if _is_promoted(input) and self.affine:
-                weight, bias = self.weight.to(input.dtype), self.bias.to(input.dtype)
-                with torch.autocast("cuda", enabled=False):
-                    return F.group_norm(input, self.num_groups, weight, bias, self.eps)
+        if _is_promoted(input) and self.affine:
+            weight, bias = self.weight.to(input.dtype), self.bias.to(input.dtype)
+            with torch.autocast("cuda", enabled=False):
+                return F.group_norm(input, self.num_groups, weight, bias, self.eps)
         return F.group_norm(input, self.num_groups, self.weight, self.bias, self.eps)
 
 
 class LayerNorm(nn.LayerNorm):
     def forward(self, input: Tensor) -> Tensor:
-        if not torch.jit.is_scripting():  # noqa: SIM102
-            if _is_promoted(input) and self.bias is not None:
-                weight, bias = self.weight.to(input.dtype), self.bias.to(input.dtype)
-                with torch.autocast("cuda", enabled=False):
-                    return F.layer_norm(input, self.normalized_shape, weight, bias, self.eps)
+        if _is_promoted(input) and self.bias is not None:
+            weight, bias = self.weight.to(input.dtype), self.bias.to(input.dtype)
+            with torch.autocast("cuda", enabled=False):
+                return F.layer_norm(input, self.normalized_shape, weight, bias, self.eps)
         return F.layer_norm(input, self.normalized_shape, self.weight, self.bias, self.eps)
 
 
 def _is_promoted(x: Tensor) -> bool:
     """Whether autocast would copy x to float32 for a norm."""
-    is_on_gpu = isinstance(x, Tensor) and x.is_cuda  # torch.fx passes no tensor
-    return is_on_gpu and x.element_size() == 2 and torch.is_autocast_enabled("cuda")
+    return x.is_cuda and x.element_size() == 2 and torch.is_autocast_enabled("cuda")

@@ -16,18 +16,16 @@ _OTHERS = [SDPBackend.FLASH_ATTENTION, SDPBackend.EFFICIENT_ATTENTION, SDPBacken
 
 def attend(q: Tensor, k: Tensor, v: Tensor) -> Tensor:
     """Scaled dot-product attention of queries, keys and values (B, heads, L, head_dim)."""
-    if not torch.jit.is_scripting():  # noqa: SIM102 (TorchScript skips only this form)
-        if _is_our_choice(q):
-            first = [SDPBackend.CUDNN_ATTENTION] if suits_cudnn(q, k, v) else []
-            with sdpa_kernel(first + _OTHERS, set_priority=True):
-                return F.scaled_dot_product_attention(q, k, v)
+    if _is_our_choice(q):
+        first = [SDPBackend.CUDNN_ATTENTION] if suits_cudnn(q, k, v) else []
+        with sdpa_kernel(first + _OTHERS, set_priority=True):
+            return F.scaled_dot_product_attention(q, k, v)
     return F.scaled_dot_product_attention(q, k, v)
 
 
 def _is_our_choice(q: Tensor) -> bool:
     """In 16 bits on Hopper, unless the caller's `sdpa_kernel` has turned FlashAttention off."""
-    is_on_gpu = isinstance(q, Tensor) and q.is_cuda  # torch.fx passes no tensor
-    return is_on_gpu and q.element_size() == 2 and _has_flash_on_hopper(q.device.index)
+    return q.is_cuda and q.element_size() == 2 and _has_flash_on_hopper(q.device.index)
 
 
 def _has_flash_on_hopper(gpu: int) -> bool:

@@ -23,12 +23,10 @@ class HeadNorm(nn.LayerNorm):
 
     def forward(self, input: Tensor) -> Tensor:
         shape = self.normalized_shape
-        if not torch.jit.is_scripting():
-            is_on_gpu = isinstance(input, Tensor) and input.is_cuda  # torch.fx passes no tensor
-            if is_on_gpu and input.element_size() == 2 and torch.is_autocast_enabled("cuda"):
-                weight, bias = self.weight.to(input.dtype), self.bias.to(input.dtype)
-                with torch.autocast("cuda", enabled=False):
-                    return F.layer_norm(input.contiguous(), shape, weight, bias, self.eps)
+        if input.is_cuda and input.element_size() == 2 and torch.is_autocast_enabled("cuda"):
+            weight, bias = self.weight.to(input.dtype), self.bias.to(input.dtype)
+            with torch.autocast("cuda", enabled=False):
+                return F.layer_norm(input.contiguous(), shape, weight, bias, self.eps)
         return F.layer_norm(input, shape, self.weight, self.bias, self.eps)
 
 

@@ -4,12 +4,8 @@ The checks are in support/gpu_branches.py, and run on the pretended GPU.
 """
 
 import pytest
-import torch
 from repetitions import long_only
 from runs import run
-from torch.testing import assert_close
-
-from stereo.nets.layers import Residual3d
 
 NETWORKS = ("moge_v1", "moge_v2", "pi3_block", "pi3x_head", "unet", "autoencoder")
 
@@ -41,11 +37,3 @@ def test_outputs_and_gradients_are_those_of_the_plain_branch(name):
 )
 def test_on_the_gpu(check):
     program(check)
-
-
-def test_a_block_from_torch_fx_still_follows_its_mode():
-    block, x = Residual3d(4), torch.randn(2, 4, 3, 3, 3)
-    traced = torch.fx.symbolic_trace(block)
-    traced(x)
-    assert block.bn1.num_batches_tracked == 1
-    assert_close(traced.eval()(x), block.eval()(x))
