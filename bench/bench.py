@@ -111,7 +111,7 @@ def main() -> None:
     parser.add_argument("--out", type=Path, help="JSON file for the results")
     words = "when simulating: list the lines of code that launch the most kernels"
     parser.add_argument("--lines", action="store_true", help=words)
-    words = "on a GPU: time the step with cuDNN's attention, which train.py turns off"
+    words = "on a GPU: prefer cuDNN's attention wherever nets/attend.py does not choose"
     parser.add_argument("--cudnn_attention", action="store_true", help=words)
     args = parser.parse_args()
     chosen = []  # recipes and their options

@@ -73,21 +73,6 @@ ALONE = {
     "moge": ("allow_random_backbone=true",), "pi3": (), "mvdiff": ("from_scratch=true",),
 }  # fmt: skip
 
-# The recipes with networks and batches so small that a CPU counts a step in seconds
-SHALLOW = "model.enc_depth=1 model.dec_depth=6 model.head_depth=1"
-SMALL = {
-    "lbm": "data.frames=2",
-    "stereo": "train_iters=1 model.vit_size=vits model.cnn_depths=[1,1,1,1]",
-    "moge-v1": "accumulation=1 model.encoder=dinov2_vits14",
-    "moge-v2": "accumulation=1 model.encoder.backbone=dinov2_vits14"
-    " model.encoder.intermediate_layers=[2,5,8,11] model.scale_head.dims=[384,1024,1]",
-    "pi3-lowres": SHALLOW,
-    "pi3-highres": f"{SHALLOW} parallel=fsdp",
-    "pi3-conf": SHALLOW,
-    "mvdiff-image": "batch_size=2 accumulation=1 model.layers_per_block=1",
-    "mvdiff-joint": "batch_size=2 accumulation=1 model.layers_per_block=1",
-}
-
 
 # ------------------------------------------------------------------------------ parts
 # The arguments of a train.py's build_model, a micro-batch with random content, as its loader gives

@@ -105,14 +105,10 @@ def set_tf32(allowed: bool, in_convolutions: bool = False) -> None:
     # torch.compile cannot read
     torch.set_float32_matmul_precision("highest")
     torch.backends.cuda.matmul.allow_tf32 = allowed
-    _set_cudnn_tf32(allowed or in_convolutions)
-
-
-def _set_cudnn_tf32(allowed: bool) -> None:
     cudnn: Any = torch.backends.cudnn
-    cudnn.allow_tf32 = allowed
+    cudnn.allow_tf32 = allowed or in_convolutions
     # Otherwise convolutions and RNNs would inherit the host program's `fp32_precision`
-    if hasattr(cudnn, "conv") and not allowed:
+    if hasattr(cudnn, "conv") and not (allowed or in_convolutions):
         cudnn.conv.fp32_precision = cudnn.rnn.fp32_precision = "ieee"
 
 
@@ -120,12 +116,27 @@ def _set_cudnn_tf32(allowed: bool) -> None:
 def keeping_switches() -> Iterator[None]:
     """Restores PyTorch's global backend flags and RNG states when the block ends."""
     backends: Any = torch.backends
-    cudnn = backends.cudnn
     gpus = range(torch.cuda.device_count()) if torch.cuda.is_initialized() else []
-    with torch.random.fork_rng(gpus), ExitStack() as undo:
-        undo.callback(setattr, cudnn, "benchmark", cudnn.benchmark)
+    with torch.random.fork_rng(gpus), _keeping_tf32(), ExitStack() as undo:
+        undo.callback(setattr, backends.cudnn, "benchmark", backends.cudnn.benchmark)
         undo.callback(backends.cuda.enable_cudnn_sdp, backends.cuda.cudnn_sdp_enabled())
         undo.callback(torch.set_deterministic_debug_mode, torch.get_deterministic_debug_mode())
+        yield
+
+
+@contextmanager
+def without_tf32() -> Iterator[None]:
+    """Disables TF32 within the block, so that a training run matches eval.py."""
+    with _keeping_tf32():
+        set_tf32(False)
+        yield
+
+
+@contextmanager
+def _keeping_tf32() -> Iterator[None]:
+    backends: Any = torch.backends
+    cudnn = backends.cudnn
+    with ExitStack() as undo:
         if hasattr(cudnn, "conv"):  # restored last, because the legacy flags below overwrite these
             for part in (backends.cuda.matmul, backends.mkldnn.matmul, cudnn.conv, cudnn.rnn):
                 undo.callback(setattr, part, "fp32_precision", part.fp32_precision)
@@ -138,24 +149,3 @@ def keeping_switches() -> Iterator[None]:
         undo.callback(torch.set_float32_matmul_precision, precision)
         undo.callback(setattr, cudnn, "allow_tf32", allowed)
         yield
-
-
-@contextmanager
-def without_tf32() -> Iterator[None]:
-    """Disables TF32 within the block, so that a training run matches eval.py."""
-    matmul, cudnn = torch.backends.cuda.matmul, torch.backends.cudnn
-    if hasattr(cudnn, "conv"):  # once `fp32_precision` has been set, reading `allow_tf32` raises
-        before = matmul.fp32_precision == "tf32", cudnn.conv.fp32_precision == "tf32"
-    else:
-        before = matmul.allow_tf32, cudnn.allow_tf32
-    is_medium = False
-    with suppress(RuntimeError):  # this also raises once `fp32_precision` has been set
-        is_medium = torch.get_float32_matmul_precision() == "medium"
-    set_tf32(False)
-    try:
-        yield
-    finally:
-        matmul.allow_tf32 = before[0]
-        _set_cudnn_tf32(before[1])
-        if is_medium:
-            torch.set_float32_matmul_precision("medium")

@@ -16,7 +16,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from importlib import import_module, util
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 from . import data, dist
@@ -31,20 +30,22 @@ Open = Callable[[Path, bool], Any]  # (folder, whether its scenes are generated)
 
 
 def with_replay(
-    read: Callable[..., dict], cfg: Any, log: Logger, system: str, options: str, open_other: Open
+    dataset: Any, cfg: Any, log: Logger, system: str, options: str, open_other: Open
 ) -> Callable[..., dict]:
     """Wraps a data set's `read` so that the fraction `data.replay` of samples is replay data.
 
+    Each sample also gets the keys "path" and "set" ("own" or "replay"), for the log.
     options: the arguments for `python -m synth SYSTEM`, used if the replay data is generated.
     """
     share = cfg.data.replay
     if not 0 <= share <= 1:
         raise ValueError(f"data.replay is {share}: expected a fraction of the samples, such as 0.5")
+    read = named(dataset, "own")
     source = cfg.data.replay_from
     folder = _find(source, log.folder / "replay", log, "to mix in", system, options)
     if folder is None:
         return read
-    other = open_other(folder, source == "generated").read
+    other = named(open_other(folder, source == "generated"), "replay")
 
     def read_either(key: int | tuple[int, ...], attempt: int = 0) -> dict:
         position = key[0] if isinstance(key, tuple) else key
@@ -52,20 +53,6 @@ def with_replay(
         return (other if replayed else read)(key, attempt)
 
     return read_either
-
-
-def with_named_replay(
-    dataset: Any, cfg: Any, log: Logger, system: str, options: str, open_other: Open
-) -> Callable[..., dict]:
-    """Returns `dataset.read` with replay data mixed in, as `with_replay` does.
-
-    Each sample also gets the keys "path" and "set" ("own" or "replay"), for the log.
-    """
-
-    def open_named(folder: Path, generated: bool) -> SimpleNamespace:
-        return SimpleNamespace(read=named(open_other(folder, generated), "replay"))
-
-    return with_replay(named(dataset, "own"), cfg, log, system, options, open_named)
 
 
 def named(dataset: Any, set_name: str = "") -> Callable[..., dict]:

@@ -24,7 +24,7 @@ from .data import blank_warning, with_blanks
 from .items import Form, Loose, visit
 from .log import Logger
 from .overlap import Image, Names, Places, Sample, SampleFiles
-from .replay import Open, with_named_replay
+from .replay import Open, with_replay
 from .user_data import OverlapCheck, RepeatCheck, UserSet
 
 
@@ -407,7 +407,7 @@ class RunData:
         if not self._replay_scenes:
             return self._read
         system, options, _ = self._replay_scenes
-        return with_named_replay(self.train, self.cfg, log, system, options, self._open_replay)
+        return with_replay(self.train, self.cfg, log, system, options, self._open_replay)
 
     def completed(self, read: Read, warn: Callable[[str], None]) -> Read:
         """Wraps `read` so that every sample has the extra keys of all training sets."""

@@ -18,7 +18,6 @@ import subprocess
 import sys
 import time
 import warnings
-from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path, PurePath
 
@@ -112,15 +111,6 @@ def stop_signals() -> list[signal.Signals]:
     return [*STOP_SIGNALS, hang_up]
 
 
-def quote(word: str | Path) -> str:
-    """Quotes one command-line argument for this system's shell."""
-    return subprocess.list2cmdline([word]) if IS_WINDOWS else shlex.quote(str(word))
-
-
-def command_line(words: Iterable[str | Path]) -> str:
-    return " ".join(map(quote, words))
-
-
 def print_any_letter() -> None:
     """Switches stdout and stderr to UTF-8 on Windows, so that any file name can be printed.
 
@@ -197,14 +187,9 @@ def command(*words: object) -> str:
     Pass local paths as `Path`: one that starts with a dash gets `./`, so that it is not taken for
     an option. Placeholders are plain capitals, such as OUT.
     """
-    return command_line(map(_text, words))
-
-
-def _text(word: object) -> str:
-    text = str(word)
-    if isinstance(word, PurePath) and text.startswith("-"):
-        return f"./{text}"
-    return text
+    is_dashed = lambda word: isinstance(word, PurePath) and str(word).startswith("-")
+    texts = [f"./{word}" if is_dashed(word) else str(word) for word in words]
+    return subprocess.list2cmdline(texts) if IS_WINDOWS else shlex.join(texts)
 
 
 # ------------------------------------------------------------------------------ libraries

@@ -356,7 +356,7 @@ class RepeatCheck:
         self.source = source
         self._process = os.getpid()
         self._expected = _fingerprints(source)
-        if where := self._first_difference(_fingerprints(source)):
+        if where := _first_difference(source, self._expected, _fingerprints(source)):
             fault = f"{where} differs between two reads with the same seed"
             effect = "so the run will not resume exactly, and all workers draw the same numbers"
             remedy = "use the global generators of random, np.random or torch, not the class's own"
@@ -373,7 +373,7 @@ class RepeatCheck:
         if self._process == os.getpid():
             return
         self.source.peek(0)  # some classes seed the generators during a worker's first read
-        where = self._first_difference(_fingerprints(self.source))
+        where = _first_difference(self.source, self._expected, _fingerprints(self.source))
         if where and self._is_steady():
             raise dist.Failure(f"{where} differs between the trainer and a worker, {_SEED_IT}")
         self._process = os.getpid()
@@ -382,9 +382,6 @@ class RepeatCheck:
         """Whether the items are the same in many reads. Two may agree by chance."""
         first = _fingerprints(self.source)
         return all(_fingerprints(self.source) == first for _ in range(8))
-
-    def _first_difference(self, found: _Fingerprints) -> str:
-        return _first_difference(self.source, self._expected, found)
 
 
 def _first_difference(source: UserSet, one: _Fingerprints, other: _Fingerprints) -> str:
@@ -400,10 +397,6 @@ def _fingerprints(source: UserSet) -> _Fingerprints:
 def _digest(arrays: list[np.ndarray]) -> str:
     content = b"".join(array.astype(np.float64).tobytes() for array in arrays)
     return hashlib.sha256(content).hexdigest() if content else ""
-
-
-def _path_of(item: Item) -> str:
-    return str(item.value("path", ""))
 
 
 class OverlapCheck:
@@ -472,7 +465,7 @@ def _some_items(source: UserSet, names: Names, count: int) -> Iterator[tuple[Any
 
 def _marks_of(item: Item) -> list[tuple[str, str]]:
     images = [it for it in item.excerpts(_IMAGES) if it.min() < it.max()]  # not blank ones
-    marks = {"image": _digest(images), "path": _path_of(item)}
+    marks = {"image": _digest(images), "path": str(item.value("path", ""))}
     return [(kind, value) for kind, value in marks.items() if value]
 
 

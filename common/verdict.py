@@ -27,14 +27,13 @@ from typing import NamedTuple
 
 import numpy as np
 
-from .errors import caught, plural
+from .errors import caught, plural, some_of
 
 BAD = 0.5  # labels fit badly if less than this fraction of the points agrees with them
 GOOD = 0.8  # labels fit well if at least this fraction agrees
 POINTS = 25  # minimum number of labelled points for such a fraction to count as evidence
 SCENES = 8  # number of scenes sampled at first, and again after a suspected fault
 MOST = 0.75  # fraction of the scenes with evidence that must show the same fault
-NAMED = 5  # maximum number of scenes that a warning names for each fault
 NUMBER = re.compile(r"\d+\.?\d*")
 
 
@@ -195,8 +194,7 @@ def failures(findings: Iterable[Finding]) -> list[str]:
 
 
 def names_of(findings: Sequence[Finding]) -> str:
-    names = ", ".join(finding.name for finding in findings[:NAMED])
-    return names if len(findings) <= NAMED else f"{names} and {len(findings) - NAMED} more"
+    return some_of([finding.name for finding in findings])
 
 
 # ------------------------------------------------------------------------------ dropped labels

@@ -29,7 +29,7 @@ from common.data import Loose
 from common.items import Form, Item
 from common.user_data import UserSet
 
-from .readers import refuse_key_frames, with_places
+from .readers import read_flags, refuse_key_frames, with_places
 
 _Axes = tuple[str, ...]
 _PER_FRAME: _Axes = ("T",)
@@ -146,11 +146,7 @@ def _flags_of(item: Item) -> tuple[np.ndarray, np.ndarray]:
     if not np.isin(flags, (0, 1, 2)).all():
         expected = "booleans (threshold any scores, e.g. likelihood > 0.6)"
         raise item.mistake("visible", "has values other than 0, 1 and 2", expected)
-    visible = flags == 1
-    known = np.ones(flags.shape, bool)
-    if flags.max() == 2:
-        visible = flags == 2
-        known = flags > 0
+    visible, known = read_flags(Path(item.where), flags)
     if "known" in item:
         known = item.array("known", ("T", "N"), bool)
     valid = item.valid("tracks", ("T", "N"))

@@ -1,7 +1,6 @@
 """The options that all five trainers share, translated to the keys of configs/default.yaml."""
 
 from collections.abc import Callable, Iterator
-from fnmatch import fnmatchcase
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -44,21 +43,9 @@ def complete(cfg: Options, say: Callable[[str], None] = print) -> None:
     check_choice(cfg, "data.datasets.*.finite_depth_mask", (None, "only_known"))
     check_choice(cfg, "model.*.ffn_layer", ("mlp", "swiglu", "swiglufused"))
     refuse_unknown_arguments(cfg)
-    _refuse_replaced_rates(cfg)
+    command_line.refuse_replaced_rates(cfg)
     with torch.device("meta"), NoRandomInit():
         cfg.loss = losses_for(build_network(cfg), cfg)
-
-
-def _refuse_replaced_rates(cfg: Options) -> None:
-    """Unlike `refuse_idle`, this also refuses a typed rate that repeats the config's."""
-    if config.find(cfg, "lr_scheduler.type") != "OneCycleLR":
-        return
-    peak = cfg.lr_scheduler.params.max_lr
-    for option in cfg.given:
-        is_rate = option.key == "encoder_lr" or fnmatchcase(option.key, "optimizer.params.*.lr")
-        if option.typed and is_rate and number_of(option) != peak:
-            reason = f"OneCycleLR gives every group lr_scheduler.params.max_lr, {peak:g}"
-            raise ValueError(f"--{option.key} has no effect because {reason}")
 
 
 def _translate(cfg: Options) -> None:

@@ -1,7 +1,6 @@
 """The options that all five trainers share, translated to the keys of configs/default.yaml."""
 
 from collections.abc import Callable, Iterator, Sequence
-from fnmatch import fnmatchcase
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -44,7 +43,7 @@ def parse(words: list[str], doc: str | None = None) -> Options:
 
 def complete(cfg: Options, say: Callable[[str], None] = print) -> None:
     """In a new run, fills in the options that the initial weights decide, and a missing loss."""
-    _refuse_replaced_rates(cfg)
+    command_line.refuse_replaced_rates(cfg)
     add_initial_term(cfg, say)
     if cfg.init:
         _adopt_weights(cfg, say)
@@ -112,18 +111,6 @@ def _adopt_weights(cfg: Options, say: Callable[[str], None]) -> None:
     cfg.adopt("val", {"iters": about.get("inference", {}).get("iters", before)})
     if cfg.val.iters != before:
         say(f"val.iters is {cfg.val.iters}, from the weights")
-
-
-def _refuse_replaced_rates(cfg: Options) -> None:
-    """Unlike `refuse_idle`, this also refuses a typed rate that repeats the config's."""
-    if config.find(cfg, "lr_scheduler.type") != "OneCycleLR":
-        return
-    peak = cfg.lr_scheduler.params.max_lr
-    for option in cfg.given:
-        is_rate = option.key == "encoder_lr" or fnmatchcase(option.key, "optimizer.params.*.lr")
-        if option.typed and is_rate and number_of(option) != peak:
-            reason = f"OneCycleLR gives every group lr_scheduler.params.max_lr, {peak:g}"
-            raise ValueError(f"--{option.key} has no effect because {reason}")
 
 
 def _translate(cfg: Options) -> None:

@@ -7,7 +7,7 @@ rule for stopping a run is in verdict.py.
 import argparse
 import json
 from argparse import Namespace
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import ExitStack, contextmanager
 from itertools import chain
@@ -69,7 +69,8 @@ def examine(
     """
     if not scope.all:
         return verdict.sample(count, some, SCENES, run)
-    return collect(_map(some, count, together, scope), count)
+    findings = chain.from_iterable(_map(some, count, together, scope))
+    return dict(enumerate(progress_bar(findings, "compare", count, unit="scene")))
 
 
 def read_all(
@@ -120,15 +121,6 @@ def start_worker(some: Callable[[list[int]], list]) -> None:
 
 def work(items: list[int]) -> list:
     return _examine(items)
-
-
-def collect(parts: Iterable[list[Finding]], count: int) -> dict[int, Finding]:
-    findings: list[Finding] = []
-    with progress_bar(None, "compare", count, unit="scene") as bar:
-        for part in parts:
-            findings += part
-            bar.update(len(part))
-    return dict(enumerate(findings))
 
 
 def report(

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from ..bars import progress_bar
+from ..errors import some_of
 from ..files import index
 from ..files.outputs import Item, Outputs, add_overwrite, locked, unstaged
 from ..files.packed import FILES, RECORD
@@ -127,8 +128,7 @@ def pack(root: str | Path, out: str | Path, overwrite: bool = False) -> None:
             (stage / RECORD).write_text(json.dumps(record), encoding="utf-8")
         outputs.release(item)  # scripts that upload a packed set expect files only
     if skipped:
-        names = ", ".join(skipped[:5]) + (f" and {len(skipped) - 5} more" if skipped[5:] else "")
-        fault = f"{out} leaves out the links to folders above the data set ({names})"
+        fault = f"{out} leaves out the links to folders above the data set ({some_of(skipped)})"
         print(f"WARNING: {fault}: keep the source, {root}, and what it links to")
     else:
         print(f"train with {out} instead of {root}, or with a copy of that folder")

@@ -4,18 +4,16 @@ Checkpoints hold only the UNet. A resumed run, eval.py and infer.py take the aut
 encoder and the noise schedule from pipeline/, so none of them needs `init` any more.
 """
 
-import hashlib
 import shutil
 from pathlib import Path
 from typing import Any
-
-from torch import nn
 
 from common import dist, provenance
 from common.checkpoint import State
 from common.weights import find_checkpoint, find_weights, read_tensors
 from common.workspace import Workspace
 
+from ..cache import hash_weights
 from ..model import UNet
 from ..weights import build_unet_config, check_resolution, folder_of, load_frozen, mismatch
 from ..weights import start_pipeline, weights_folders, write_part
@@ -36,8 +34,8 @@ class Pipeline:
         if not saved:
             check_resolution(cfg.data.resolution, self.frozen, "data.resolution")
         if dist.world_size() > 1:  # DDP makes only the UNet the same on all ranks
-            networks = self.frozen.named_children()
-            dist.check_same({f"the weights of parts.{name}": _digest(it) for name, it in networks})
+            digests = {name: hash_weights(it)[:12] for name, it in self.frozen.named_children()}
+            dist.check_same({f"the weights of parts.{name}": it for name, it in digests.items()})
 
     def check(self, unet: UNet) -> None:
         """Raises ValueError if `unet` cannot learn with these parts and options."""
@@ -94,10 +92,3 @@ class Pipeline:
             self._exported = source
 
         dist.first(write)
-
-
-def _digest(network: nn.Module) -> str:
-    digest = hashlib.sha256()
-    for value in network.state_dict().values():
-        digest.update(value.numpy().tobytes())
-    return digest.hexdigest()[:12]

@@ -18,7 +18,6 @@ from ..layouts.folder import FOLDER_OPTIONS
 from ..layouts.public import CO3D
 from ..model import Pi3
 from ..nets.segformer import SegFormer
-from ..readers import depth_flags
 from .pi3x_conditions import with_conditions
 from .validation import changing_first, table_measures, validate
 
@@ -89,7 +88,7 @@ def build_validation(
 ) -> Validation:
     """Scores the held-out sequences, and in a fine-tuning those that measure forgetting."""
     cfg, log = workspace.cfg, workspace.log
-    has_depth = any(any(depth_flags(it.source)) for it in sets.validated)
+    has_depth = any(any(it.source.depth_flags()) for it in sets.validated)
     measures = changing_first(table_measures(has_depth), model, has_depth)
     if sets.held_out and not measures:
         log.text("no metric depends on the trained parameters: using the final weights")

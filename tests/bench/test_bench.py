@@ -6,10 +6,11 @@ import re
 
 import pytest
 import torch
+from run_phases import SMALL
 from runs import run
 
 from bench.imagined_gpu import SHARES
-from bench.recipes import RECIPES, SMALL, read_config
+from bench.recipes import RECIPES, read_config
 from moge.loss import total_loss
 from moge.nets import alignment
 from moge.nets.geometry import depth_to_points

@@ -6,7 +6,7 @@ from unittest import mock
 import pytest
 import torch
 
-from bench import plan, recipes
+from bench import recipes
 from bench.recipes import configured_step, read_config
 from common.gpu import keeping_switches, set_tf32
 
@@ -51,13 +51,6 @@ def test_the_largest_images(system, options, side):
 def test_the_most_tokens():
     options = "model.num_tokens_range=[20,90] low_resolution_training_steps=100"
     assert network_inputs("moge", tiny("moge", options))[1] == 90
-
-
-def test_take_largest_size_sets_the_ranges_of_moge():
-    cfg = read_config("moge", tiny("moge", f"{AREAS} model.num_tokens_range=[30,90]"))
-    plan.take_largest_size("moge", cfg)
-    assert cfg.model.num_tokens_range == [90, 90]
-    assert cfg.data.area_range == [16384, 16384]
 
 
 def test_the_frozen_networks_of_mvdiff_are_counted_in_the_dtype_of_the_training(monkeypatch):

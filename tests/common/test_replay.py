@@ -93,16 +93,18 @@ def test_scenes_are_generated_on_demand(tmp_path, monkeypatch):
 def test_a_share_of_the_samples_is_old_and_the_same_every_time(tmp_path):
     def replayed(share):
         cfg = config.Config({"data": {"replay": share, "replay_from": "old"}, "seed": 1})
-        old = SimpleNamespace(read=lambda *key: ("old", *key))
-        new = lambda *key: ("new", *key)
+        old = SimpleNamespace(read=lambda *key: {"set_of": "old", "key": key})
+        new = SimpleNamespace(read=lambda *key: {"set_of": "new", "key": key})
         return with_replay(new, cfg, Logger(tmp_path), "moge", "", lambda *_: old)
 
     read = replayed(0.3)
     samples = [read((position, 64), 2) for position in range(1000)]
-    assert samples[7][1:] == ((7, 64), 2)
-    assert 270 < sum(kind == "old" for kind, *_ in samples) < 330
+    kinds = [sample["set_of"] for sample in samples]
+    assert samples[7]["key"] == ((7, 64), 2)
+    assert 270 < kinds.count("old") < 330
+    assert {(it["set_of"], it["set"]) for it in samples} == {("old", "replay"), ("new", "own")}
     assert samples == [read((position, 64), 2) for position in range(1000)]
-    assert [read(position)[0] for position in range(1000)] == [kind for kind, *_ in samples]
+    assert [read(position)["set_of"] for position in range(1000)] == kinds
     with pytest.raises(ValueError, match=r"data.replay.*50"):
         replayed(50)
 

@@ -44,7 +44,7 @@ _OPTION = re.compile(r"\b(add|set|use|pass|with|try) `?(--[\w.]+ |[\w.]+=)" + _P
 
 def unquoted(source: str) -> list[str]:
     """The places in a source file that build a command without `command`."""
-    found = re.findall(r"\b(?:system\.(?:quote|command_line)|shlex\.(?:quote|join))\(", source)
+    found = re.findall(r"\bshlex\.(?:quote|join)\(", source)
     for node in ast.walk(ast.parse(source)):
         if isinstance(node, ast.JoinedStr):
             text = ast.unparse(node)
@@ -54,7 +54,7 @@ def unquoted(source: str) -> list[str]:
 
 @pytest.mark.rule
 def test_all_suggested_commands_go_through_one_function():
-    for line in ("f'python a.py index {root}'", "f'add --workspace {folder}'", "system.quote(a)"):
+    for line in ("f'python a.py index {root}'", "f'add --workspace {folder}'", "shlex.quote(a)"):
         assert unquoted(line)
     for folder in ("lbm", "stereo", "moge", "pi3", "mvdiff", "common", "synth"):
         for path in (ROOT / folder).rglob("*.py"):

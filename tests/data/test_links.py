@@ -17,7 +17,7 @@ from stereo_trees import put
 from common.files import index, storage
 from common.files.disk import tell_once
 from common.tools import commands
-from pi3.readers import depth_flags, find_reader
+from pi3.readers import find_reader
 from stereo.readers import list_pairs
 
 pytestmark = pytest.mark.filterwarnings("ignore:skipping")
@@ -145,7 +145,7 @@ def test_a_pack_has_shared_depth_and_reports_no_change(tmp_path):
     shutil.rmtree(tmp_path / "set/night/depth")
     link(tmp_path, {"set/night/depth": "set/day/depth"})
     output = runs.script(runs.ROOT / "pi3/tools/data.py", "pack", "set", "pack", cwd=tmp_path)
-    assert list(depth_flags(find_reader(tmp_path / "pack"))) == [True, True]
+    assert list(find_reader(tmp_path / "pack").depth_flags()) == [True, True]
     assert "removed" not in output
 
 
@@ -364,7 +364,7 @@ def test_a_linked_part_of_a_sequence_is_found_again(part, tmp_path, capsys):
     find_reader(root)
     assert str(root / "a" / part) in capsys.readouterr().out
     (tmp_path / "away").rename(tmp_path / "store")
-    assert list(depth_flags(find_reader(root))) == [True, True]
+    assert list(find_reader(root).depth_flags()) == [True, True]
 
 
 def test_pack_refuses_a_broken_link_by_name(tmp_path):

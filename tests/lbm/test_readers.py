@@ -130,12 +130,9 @@ def test_every_tapvid_layout_gives_its_queries_and_tracks(sets, kind, mode):
 def test_tapvid_shards_and_limits(sets):
     root, names, _ = sets["kinetics"]
     for rank in range(2):
-        shard = tapvid(root, "kinetics", rank=rank, world=2)
-        assert [name for name, _ in shard] == names[rank::2]
         first, share = tapvid_share(root, "kinetics", "first", rank, 2, None)
         assert (first, [name for name, _ in share]) == [(0, names[:1]), (1, names[1:])][rank]
     assert [name for name, _ in tapvid(root, "kinetics", limit=2)] == names[:2]
-    assert list(tapvid(root, "kinetics", rank=3, world=4)) == []
     # The folder of the file does as well
     assert [name for name, _ in tapvid(root.parent, "davis")] == ["ant", "zebra"]
 

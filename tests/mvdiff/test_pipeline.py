@@ -128,7 +128,7 @@ def test_ranks_with_different_frozen_parts_are_refused(monkeypatch, tmp_path):
     monkeypatch.setattr(dist, "world_size", lambda: 2)
 
     def gather(own):
-        theirs = {"the weights of parts.vae": pipeline._digest(other.vae)}
+        theirs = {"the weights of parts.vae": pipeline.hash_weights(other.vae)[:12]}
         return [own, ("other", own[1] | theirs)]
 
     monkeypatch.setattr(dist, "gather", gather)

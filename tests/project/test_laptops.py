@@ -145,7 +145,7 @@ def test_a_file_in_use_is_replaced_when_it_is_free(monkeypatch):
     monkeypatch.setattr(system, "os", SimpleNamespace(replace=replace))
     system.replace("a.tmp", "a")
     assert tries == [("a.tmp", "a")] * 3
-    assert system.command_line(["python", "my run", "a\\b"]) == 'python "my run" a\\b'
+    assert system.command("python", "my run", "a\\b") == 'python "my run" a\\b'
     assert system.with_slashes("train\\0000") == "train/0000"
     assert result_names([Path("/a/x.jpg"), Path("/b/x.jpg")]) == ["a_x_jpg", "b_x_jpg"]
 

@@ -30,7 +30,7 @@ from torch import nn
 from bench import plan
 from bench.bench import _probe_step
 from bench.imagined_gpu import Probe, imagined, imagined_ranks, replace, start, to_gpu
-from bench.recipes import RECIPES, SMALL, configured_step, read_config, recipe_words
+from bench.recipes import RECIPES, configured_step, read_config, recipe_words
 from common import checkpoint, data, dist, validation
 from lbm.eval import MEMORY_SIZE
 from mvdiff.augment import compose
@@ -41,6 +41,20 @@ from pi3.inference.settings import validation_size
 from pi3.training.pi3x_loss import total_loss
 from stereo.model import match
 
+# The recipes with networks and batches so small that a CPU counts a step in seconds
+SHALLOW = "model.enc_depth=1 model.dec_depth=6 model.head_depth=1"
+SMALL = {
+    "lbm": "data.frames=2",
+    "stereo": "train_iters=1 model.vit_size=vits model.cnn_depths=[1,1,1,1]",
+    "moge-v1": "accumulation=1 model.encoder=dinov2_vits14",
+    "moge-v2": "accumulation=1 model.encoder.backbone=dinov2_vits14"
+    " model.encoder.intermediate_layers=[2,5,8,11] model.scale_head.dims=[384,1024,1]",
+    "pi3-lowres": SHALLOW,
+    "pi3-highres": f"{SHALLOW} parallel=fsdp",
+    "pi3-conf": SHALLOW,
+    "mvdiff-image": "batch_size=2 accumulation=1 model.layers_per_block=1",
+    "mvdiff-joint": "batch_size=2 accumulation=1 model.layers_per_block=1",
+}
 GB = 2**30
 OWN = {  # the options of docs/planning.md
     "lbm-own": "--config lbm/configs/own.yaml --init official",
@@ -204,7 +218,6 @@ def phases(system: str, words: list[str], gpus: int) -> dict[str, float]:
     cfg = read_config(system, words, gpus)
     cfg.accumulation = min(cfg.accumulation, 2)
     tokens = cfg.model.get("num_tokens_range")
-    plan.take_largest_size(system, cfg)
     frames = cfg.data.get("frames")
     if system == "lbm":
         cfg.data.frames = 6

@@ -34,8 +34,8 @@ for outside in ("D:x", "\\x", "..\\x"):
         continue
     raise AssertionError(outside)
 
-assert system.quote(Path("workspace/run")) == "workspace\\run"
-assert system.quote("my run") == '"my run"'
+assert system.command(Path("workspace/run")) == "workspace\\run"
+assert system.command("my run") == '"my run"'
 assert 1e8 < system.peak_memory() < 1e11 and 1e7 < memory.free_memory() < 1e13
 
 import fsspec
