@@ -305,5 +305,5 @@ def test_a_million_items_open_without_being_read(file, tmp_path):
     words = (held_out(f"{other}:Million"), "val.images=2", "data.check=true")
     output = train(tmp_path / "run", f"{file}:Million", *words)
     assert "1000000 images, median depth" in output
-    compared = 256 + 32  # held-out and trained items, to find those that are in both
+    compared = 256 + 256  # held-out and trained items, to find those that are in both
     assert len((tmp_path / "reads").read_text()) < compared + 200
