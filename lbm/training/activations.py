@@ -20,13 +20,15 @@ def choose_checkpointing(model: LBM, cfg: Options, log: Logger) -> None:
 
     The published batch fits most cards, so a CPU, a larger network and CUDA graphs keep it off.
     """
-    if not is_automatic(cfg) or any(gather(cfg.cuda_graphs or model.device.type != "cuda")):
+    if not (is_automatic(cfg) and all(gather(may_recompute(cfg) and model.device.type == "cuda"))):
         return
-    sizes = {key: value for key, value in cfg.model.items() if key != "input_size"}
-    if is_within(sizes, cfg.defaults.model) and not has_room(
-        model, activation_bytes(cfg), log.text
-    ):
+    if not has_room(model, activation_bytes(cfg), log.text):
         model.checkpointing = model.backbone.checkpointing = True
+
+
+def may_recompute(cfg: Options) -> bool:
+    sizes = {key: value for key, value in cfg.model.items() if key != "input_size"}
+    return not cfg.cuda_graphs and is_within(sizes, cfg.defaults.model)
 
 
 def activation_bytes(cfg: Options) -> float:

@@ -113,11 +113,30 @@ def test_times_are_the_measured_ones_for_the_samples_of_a_step(monkeypatch):
     [
         ("--config moge/configs/v2.json steps=5", "moge-v2"),
         ("--config=stereo/configs/default.yaml", "stereo"),
+        ("--config mvdiff/configs/image.yaml --data.object_list objects.json", "mvdiff-image"),
         ("--config moge/configs/v2.json --config moge/configs/own.yaml", None),
     ],
 )
-def test_only_a_published_recipe_has_a_time(words, recipe):
-    assert plan.recipe_of(words.split()) == recipe
+def test_only_a_published_recipe_has_a_time(words, recipe, monkeypatch):
+    count_with(monkeypatch, lambda cfg: cfg.batch_size)
+    system = re.search(r"(\w+)/configs", words)[1]
+    assert plan.plan(system, words.split(), "h100", 1)["recipe"] == recipe
+
+
+@pytest.mark.parametrize(
+    "words, configured, answer",
+    [
+        ("batch_size=2", "false", "It fits."),
+        ("batch_size=12", "true", "It fits."),
+        ("batch_size=12 model.num_layers=4", "false", "It does not fit. Set checkpointing=true."),
+        ("batch_size=12 cuda_graphs=true", "false", "It does not fit. Set checkpointing=true."),
+    ],
+)
+def test_lbm_is_planned_as_its_automatic_checkpointing_acts(words, configured, answer, monkeypatch):
+    frames = lambda cfg: cfg.batch_size * cfg.data.frames
+    count_with(monkeypatch, lambda cfg: frames(cfg) * (0.03 if cfg.checkpointing else 0.15))
+    result = plan.plan("lbm", words.split(), "4090", 1)
+    assert (result["configured"], plan.advice(result)) == (configured, answer)
 
 
 @pytest.mark.slow
