@@ -33,7 +33,8 @@ from . import watch
 LOST = re.compile("(closed|reset) by peer|remote process exited|Broken pipe")
 _NOT_DETERMINISTIC = re.compile(r"(.+) does not have a deterministic implementation")
 NOT_FINITE = "the prediction is not finite: check the weights, or try --amp bf16 or --amp off"
-_EDITED = ("train.py", "model.py", "loss.py", "metrics.py")  # the files that users change most
+# The files that users change most, and copies of the first, such as my_train.py
+_EDITED = re.compile(r"(.*[_-])?train([_\d-].*)?|model|loss|metrics")
 ROOT = Path(__file__).resolve().parents[1]  # of the repository, or of the installed package
 _STANDARD_LIBRARY = os.path.dirname(os.__file__)
 # One flag per source location whose traceback was printed, in memory shared with forked workers
@@ -93,7 +94,7 @@ def message_for(error: Exception) -> str | None:
     if not isinstance(error, OSError) and not (raised and isinstance(error, ValueError)):
         return None
     path = Path(own[-1].filename).resolve()
-    if raised and not (path.parent.name == "nets" or path.name in _EDITED):
+    if raised and not (path.parent.name == "nets" or _EDITED.fullmatch(path.stem)):
         return str(error)
     return f"{error} ({path.relative_to(ROOT).as_posix()}:{own[-1].lineno})"
 

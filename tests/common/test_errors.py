@@ -19,6 +19,8 @@ from common.files import disk
         ("common/guard.py", "raise Failure('20 bad steps')", "20 bad steps"),
         # These may be mistakes in the command or in the code
         ("lbm/train.py", "raise ValueError('shapes differ')", "shapes differ (lbm/train.py:2)"),
+        ("lbm/my_train.py", "raise ValueError('bad')", "bad (lbm/my_train.py:2)"),
+        ("common/pretrained.py", "raise ValueError('name a file')", "name a file"),
         ("lbm/model.py", "raise ValueError('width is 3')", "width is 3 (lbm/model.py:2)"),
         ("lbm/nets/cells.py", "raise ValueError('no')", "no (lbm/nets/cells.py:2)"),
         ("lbm/draw.py", "open('a.png')", "No such file or directory: 'a.png' (lbm/draw.py:2)"),
