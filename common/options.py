@@ -234,8 +234,8 @@ _NAMES = ("workspace", "name", "data", "data.root", "data.replay_from")
 _OPTIONAL = ("init", "checkpoint", "remote_cache", "val", "val.root", "val.keep")
 _OPTIONAL += ("data.exclude", "data.*.root")
 _LISTS = ("init_allow", "lora_layers")
-# In an option that no table lists, these are names too, as no one writes a number that way
-_LIKE_NAME = re.compile(r"0\d+|(?!\d{1,3}(_\d{3})+$)\d+(_\d+)+")
+# In an added option, these are names too, as no one writes a number that way
+_LIKE_NAME = re.compile(r"0\d+|(?!\d{1,3}(_\d{3})+$)\d+([_:]\d+)+")
 
 
 def value_of(schema: Schema, key: str, text: str) -> str | bool | None:
@@ -256,7 +256,8 @@ def keep_as_written(root: yaml.Node, schema: Schema, option_of: OptionOf) -> Non
         if isinstance(node, yaml.ScalarNode):
             option = option_of(key)
             is_name = schema.takes_name(option) and value_of(schema, option, node.value)
-            if is_name or (option and _LIKE_NAME.fullmatch(node.value)):
+            is_free = any(is_in(option, section) for section in schema.free)
+            if is_name or (option and not is_free and _LIKE_NAME.fullmatch(node.value)):
                 # Return a new node, so that YAML aliases of this one keep their tag
                 return yaml.ScalarNode(_STRING, node.value)
         elif node not in seen:

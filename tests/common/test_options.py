@@ -149,10 +149,23 @@ def test_an_empty_list_turns_a_file_option_off():
 
 
 @pytest.mark.parametrize(
-    "text, value", [("2024_01", "2024_01"), ("007", "007"), ("100_000", 100000), ("1e-3", 0.001)]
+    "text, value",
+    [
+        *(
+            (name, name)
+            for name in ("2024_01", "007", "2024-01-05", "2024-01-05T10:30:00", "12:30")
+        ),
+        ("100_000", 100000),
+        ("1e-3", 0.001),
+    ],
 )
 def test_an_added_option_tells_names_from_numbers(text, value, parse, file):
     assert parse(f"note={text}").note == parse(file(f"note: {text}")).note == value
+
+
+def test_a_free_section_keeps_its_numbers_and_takes_dates_as_text(parse, file):
+    cfg = parse(file("data: {step: 2_5000, day: 2024-01-05}"), "data.last=1_0000")
+    assert (cfg.data.step, cfg.data.last, cfg.data.day) == (25000, 10000, "2024-01-05")
 
 
 def test_null_for_a_list_that_may_be_empty(parse, reference):
