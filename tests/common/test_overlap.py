@@ -131,6 +131,8 @@ def test_earlier_training_data_is_remembered(tmp_path, tmp_path_factory):
     grandchild = tmp_path / "week2/checkpoint/00000001.pt"
     (line,) = warnings_in(run("week1", max_steps=2))  # a resume goes on
     assert "1 of 2 validation" in line and f"{data}/renamed before this resume" in line
+    unchecked = {"max_steps": 3, "val.drawn": 1, "val.keep_within": 0.5}  # they choose no data
+    assert len(warnings_in(run("week1", **unchecked))) == 1
     output = run("week2", init=tmp_path / "week1", code=2)
     assert re.search(f"1 of 2 .*renamed in {tmp_path}/week1", output)
     train("moge", data, tmp_path / "week2", index, {"init": tmp_path / "week1"})

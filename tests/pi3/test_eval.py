@@ -205,8 +205,9 @@ def test_a_run_is_used_with_the_settings_that_it_has_inherited(tmp_path, quick_r
 @pytest.mark.slow
 def test_a_run_on_a_tripod_keeps_its_measure(tmp_path):
     tripod = Change(travel=0.0, origin=(3.1, -0.7, 12.9))
-    for name in ("one", "val/two"):
-        folder = invariances.write_sequence(tmp_path / "data" / name, tripod, 4)
+    for name, focal in (("one", 200.0), ("val/two", 220.0)):  # copies would be refused
+        change = tripod._replace(focal=(focal, focal))
+        folder = invariances.write_sequence(tmp_path / "data" / name, change, 4)
         shutil.rmtree(folder / "depth")
     words = ["pi3/train.py", "--config", "pi3/configs/own.yaml", "--init", "small", "workers=0"]
     words += ["--data", tmp_path / "data", f"workspace={tmp_path / 'run'}", "data.check=false"]
