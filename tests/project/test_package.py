@@ -196,8 +196,9 @@ def test_every_script_does():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("source", ["git", "wheel"])
-def test_all_systems_work_from_the_package(source, tmp_path):
+def test_all_systems_work_from_the_package(source, tmp_path, fetch):
     """Long form: from a git URL, and from a wheel. Each also trains on two processes."""
+    fetch("facebook/dinov2-small")  # for `base`
     place = wheel(tmp_path) if source == "wheel" else repository(tmp_path / "repository")
     python = environment(tmp_path / "env", place)
     check(python, tmp_path / "place", *map(tuple, (TRAINING, INFERENCE, EVALUATION)))
