@@ -49,6 +49,10 @@ class Labelled(Clips):
         clip["camera"] = np.eye(3)  # the first clip has 3 frames and 3 points
         return {key: torch.from_numpy(value) for key, value in clip.items()} | {"caption": "a wall"}
 
+class Others(Clips):
+    def __getitem__(self, i):
+        return super().__getitem__(i + 4)
+
 class Million(Clips):
     def __len__(self):
         return 10**6
@@ -83,15 +87,16 @@ SMALL |= {"workers": 0, "log_every": 1, "vis_every": 0, "max_steps": 2, "data.ch
 
 @pytest.fixture(scope="module")
 def mine(tmp_path_factory) -> Path:
-    """The user's file. Beside it, `files` has the arrays of its Clips in Kubric's layout."""
+    """The user's file. Beside it, `files` and `others` have Clips and Others in Kubric's layout."""
     path = tmp_path_factory.mktemp("own_class") / "my_data.py"
     path.write_text(MY_DATA)
     names = {}
     exec(MY_DATA, names)
-    for i in range(4):
-        video, tracks, visible = names["Clips"]()[i].values()
-        truth = tracks + np.float32(0.5), visible, np.ones_like(visible)
-        write_sequence(path.with_name("files") / str(i), video, *truth)
+    for folder, name in (("files", "Clips"), ("others", "Others")):
+        for i in range(4):
+            video, tracks, visible = names[name]()[i].values()
+            truth = tracks + np.float32(0.5), visible, np.ones_like(visible)
+            write_sequence(path.with_name(folder) / str(i), video, *truth)
     return path
 
 
@@ -157,8 +162,7 @@ def test_eval_names_unreadable_clips_and_needs_one_that_is_not(mine, tmp_path):
 
 @pytest.mark.slow
 def test_two_ranks_train_and_validate_on_a_class_as_on_its_files(mine, tmp_path):
-    held_out = {"files": shutil.copytree(mine.with_name("files"), tmp_path / "copied")}
-    held_out["class"] = f"{shutil.copy(mine, tmp_path)}:Clips"
+    held_out = {"files": mine.with_name("others"), "class": f"{mine}:Others"}
     for name, root in {"files": mine.with_name("files"), "class": f"{mine}:Clips"}.items():
         options = {"val__root": held_out[name], "val__drawn": 0, "batch_size": 1}
         run(*words(root, tmp_path / name, **options), ranks=2)
