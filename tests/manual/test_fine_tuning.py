@@ -108,7 +108,8 @@ def test_a_teachers_labels_train_a_student(name, tmp_path):
     files |= {f"my_{side}/{it}.png": f"{side}.jpg" for side in ("left", "right") for it in "ab"}
     files |= {f"my_photos/{it}": it for it in ("cup.jpg", "room.jpg")}
     for file, source in files.items():
-        write_image(tmp_path / file, demo_image(source))
+        top = 4 * file.endswith("b.png")  # a copy of the training pair would be refused
+        write_image(tmp_path / file, demo_image(source)[top:])
     inputs = {"lbm": "my_video", "stereo": "my_left my_right", "moge": "my_photos"}[name]
     follow("Distillation from a teacher's predictions", tmp_path, name, inputs)
     assert_trained_and_validated(tmp_path / "out/taught")
