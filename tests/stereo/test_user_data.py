@@ -208,7 +208,7 @@ def test_two_ranks_with_a_class_in_every_place(file, tmp_path):
     path = f"{file}:Labelled"
     words = [f"{key}={path}" for key in ("data.datasets.0.path", "data.replay_from")]
     words += [f"val.keep={file}:HeldOut"]
-    words += [f"val.datasets=[{{path: '{file}:Pairs'}}]", f"workspace={tmp_path}"]
+    words += [f"val.datasets=[{{path: '{file}:HeldOut'}}]", f"workspace={tmp_path}"]
     run(*TRAIN.split(), *words, "data.replay=0.5", "val.first=true", "workers=1", ranks=2)
     assert {"val/epe", "reference/epe", "loss/loss"} <= metrics(tmp_path)[2].keys()
 
