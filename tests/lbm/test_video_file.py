@@ -114,7 +114,7 @@ def test_a_video_is_added_to_raw_ones_while_these_are_read(tmp_path):
     assert [name for name, _ in reading] == ["01"]
     assert path.read_bytes().startswith(before[:-1])
     assert np.array_equal(pickle.loads(path.read_bytes())["a_end"]["video"], video[2:])
-    assert [name for name, _ in readers.tapvid(path, "davis", rank=0, world=2)] == ["00", "a_end"]
+    assert [name for name, _ in readers.tapvid(path, "davis")] == ["00", "01", "a_end"]
     assert list(readers.frame_ids(path)) == ["a_end"]
 
 
