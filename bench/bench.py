@@ -13,7 +13,6 @@ gives no time. Multi-process runs are always simulated.
 import json
 import os
 import sys
-import time
 from collections import Counter
 from contextlib import nullcontext
 from pathlib import Path
@@ -24,8 +23,9 @@ sys.path[0] = str(ROOT)  # the repository root instead of bench/
 import torch
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
+from bench.card.timing import time_runs
 from bench.imagined_gpu import Probe, imagined, imagined_ranks, start, to_gpu
-from bench.recipes import RECIPES, Trained, configured_step, read_config, recipe_words
+from bench.recipes import RECIPES, Trained, configured_step, read_config, recipe_words, step_on_gpu
 from common import config, dist
 from common.config import Config
 
@@ -81,22 +81,10 @@ def _count(
 
 def measure(system: str, cfg: Config, cudnn_attention: bool = False) -> dict[str, float]:
     """Seconds of a step on the GPU, and its peak memory, with all that train.py sets for speed."""
-    torch.backends.cudnn.benchmark = not cfg.deterministic and system in ("lbm", "stereo", "mvdiff")
-    step, _, batch = configured_step(system, cfg, "cuda", compiling=True)
-    for key, value in batch.items():
-        if isinstance(value, torch.Tensor):
-            batch[key] = value.pin_memory()
+    step, _ = step_on_gpu(system, cfg, torch.device("cuda"))
     with sdpa_kernel(_CUDNN_FIRST, set_priority=True) if cudnn_attention else nullcontext():
-        for _ in range(3):
-            step()
-        torch.cuda.synchronize()
-        torch.cuda.reset_peak_memory_stats()
-        begin = time.perf_counter()
-        for _ in range(10):
-            step()
-        torch.cuda.synchronize()
-    seconds = (time.perf_counter() - begin) / 10
-    return {"peak_gib": torch.cuda.max_memory_allocated() / 2**30, "step_s": seconds}
+        figures = time_runs(step, warm_ups=3)
+    return {"peak_gib": torch.cuda.max_memory_allocated() / 2**30, "step_s": figures["s"]}
 
 
 def _has_real_gpu() -> bool:

@@ -15,7 +15,7 @@ from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
-from typing import NamedTuple
+from typing import Any, NamedTuple
 from unittest import mock
 
 import torch
@@ -25,6 +25,7 @@ from common import data, dist, optim
 from common.log import Logger
 from common.options import Options
 from common.skips import Skips
+from common.weights import NoRandomInit
 from lbm.nets.deform_attn import describe_kernel
 from moge.training import preserve as moge_preserve
 from mvdiff.model import Frozen
@@ -279,6 +280,35 @@ def configured_step(
     options |= {"skips": Skips(cfg.max_bad_steps, log), "step": 0, "total_steps": 1000}
     step = partial(train.train_step, net, cfg=cfg, log=log, **options)
     return step, Trained(model, optimizer, ema, teacher, dtype), batch
+
+
+def step_on_gpu(
+    system: str,
+    cfg: Options,
+    device: torch.device,
+    parts: Callable[[Options, Move], Parts] | None = None,
+) -> tuple[Any, Trained]:
+    """The step with all that train.py sets for speed, and the same weights and batch each time."""
+    searches = system in ("lbm", "stereo", "mvdiff") and not cfg.deterministic
+    torch.backends.cudnn.benchmark = searches
+    torch.manual_seed(0)
+    options = {"compiling": True, "built_on": device, "parts": parts}
+    step, state, batch = configured_step(system, cfg, device, **options)
+    batch |= data.with_tensors(batch, lambda tensor: tensor.cpu().pin_memory())  # as a loader's
+    return step, state
+
+
+def weightless_model(system: str, cfg: Options) -> tuple[nn.Module, int]:
+    """The network on the meta device, and the bytes of all networks that train.py would hold."""
+    train = importlib.import_module(f"{system}.train")
+    log = Logger("unused")
+    log.text = lambda *_: None
+    with torch.device("meta"), NoRandomInit():
+        arguments, _, options = PARTS[system](cfg, lambda module: module)
+        model = train.build_model(cfg, _NO_WEIGHTS, **arguments, log=log)
+    ema = optim.make_ema(model) if cfg.get("ema") else None
+    networks = nn.ModuleList([model, ema, _teacher(system, model, cfg), *options.values()])
+    return model, sum(weight.nbytes for weight in networks.parameters())
 
 
 def _teacher(system: str, model: nn.Module, cfg: Options) -> nn.Module | None:

@@ -36,7 +36,7 @@ from stereo.model import FoundationStereo
 from .comparing import Values, compare, plain_attention, sample_of
 from .processes import ROOT
 from .timing import free_gpu, measure, write_profile
-from .turns import Result, alone, folder, hand_in, is_small, reserved, run_part
+from .turns import Result, alone, folder, hand_in, is_small, run_part
 
 Dtype = torch.dtype | None
 # The network, and a function that runs it. If its argument is true, that may do less work
@@ -179,12 +179,11 @@ def inference_part(system: str, *options: str) -> Result:
         set_tf32(False, in_convolutions=bool(dtype) and system in ("pi3", "mvdiff"))  # as infer.py
         return _INFERENCES[system](device, dtype, *options)
 
-    with reserved(3 if system == "lbm" else 10):
-        with plain_attention():
-            exact = _record(*build(None), is_plain=True)
-            plain = _record(*build(dtype), is_plain=True)
-        fast = _record(*build(dtype), is_plain=False)
-        free_gpu()
+    with plain_attention():
+        exact = _record(*build(None), is_plain=True)
+        plain = _record(*build(dtype), is_plain=True)
+    fast = _record(*build(dtype), is_plain=False)
+    free_gpu()
     result = compare(exact, plain, fast, ignored=0.5 if system == "lbm" else 0.0)
     hand_in(result)
 

@@ -33,6 +33,8 @@ def _figures(result: Result, official: float | None) -> list[str]:
 
 
 def _outcome(result: Result) -> str:
+    if not result:
+        return "not run yet"
     if "error" in result:
         return f"FAILED: {result['error']}"
     if "text" in result:

@@ -10,7 +10,7 @@ from common.system import cores
 
 from .commands import start
 from .processes import ROOT
-from .turns import Result, folder, is_small, reserved, run_part, scratch
+from .turns import Result, folder, is_small, run_part, scratch
 
 _REHEARSED = "position_embedding or inherited_garbage"
 
@@ -30,8 +30,7 @@ def tests_part(which: str) -> Result:
         words += [it for it in files if "pytest.mark.gpu" in it.read_text(encoding="utf-8")]
         words += ["-m", "gpu", *(["-k", _REHEARSED] if is_small() else [])]
     log = folder() / "pytest.txt"
-    with reserved(2 * processes):
-        code = start(words, log).wait()
+    code = start(words, log).wait()
     summary = log.read_text(encoding="utf-8", errors="replace").strip().splitlines()[-1]
     return {"error" if code or "skipped" in summary else "text": summary}
 

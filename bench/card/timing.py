@@ -15,7 +15,24 @@ from torch.profiler import ProfilerActivity, profile
 
 from .turns import Result, is_small
 
-_SECONDS = 1.5  # of timed runs, if three of them take less
+_SECONDS = 1.5
+
+
+def time_runs(run: Callable[[], object], warm_ups: int, seconds: float = _SECONDS) -> Result:
+    """The median time of run() over at least three calls and `seconds`, and its peak memory."""
+    for _ in range(warm_ups):
+        run()
+    torch.cuda.synchronize()
+    torch.cuda.reset_peak_memory_stats()
+    times = []
+    while len(times) < 3 or sum(times) < seconds:
+        begin = time.perf_counter()
+        run()
+        torch.cuda.synchronize()
+        times.append(time.perf_counter() - begin)
+    figures = {"s": statistics.median(times), "min_s": min(times), "max_s": max(times)}
+    gib = torch.cuda.max_memory_reserved() / 2**30  # with the pools of CUDA graphs
+    return figures | {"runs": len(times), "gib": gib}
 
 
 def measure(run: Callable[[], object], warm_ups: int) -> tuple[Result, profile]:
@@ -23,22 +40,12 @@ def measure(run: Callable[[], object], warm_ups: int) -> tuple[Result, profile]:
     for _ in range(warm_ups):
         run()
     waits = _count_waits(run)
-    torch.cuda.synchronize()
-    torch.cuda.reset_peak_memory_stats()
-    times = []
-    while len(times) < 3 or (sum(times) < _SECONDS and not is_small()):
-        begin = time.perf_counter()
-        run()
-        torch.cuda.synchronize()
-        times.append(time.perf_counter() - begin)
-    figures = {"s": statistics.median(times), "min_s": min(times), "max_s": max(times)}
-    figures |= {"runs": len(times), "waits": waits}
-    figures["gib"] = torch.cuda.max_memory_reserved() / 2**30  # with the pools of CUDA graphs
+    figures = time_runs(run, warm_ups=0, seconds=0 if is_small() else _SECONDS)
     activities = [ProfilerActivity.CPU, ProfilerActivity.CUDA]
     with profile(activities=activities, record_shapes=True) as recorded:
         run()
         torch.cuda.synchronize()
-    return figures, recorded
+    return figures | {"waits": waits}, recorded
 
 
 def _count_waits(run: Callable[[], object]) -> int:

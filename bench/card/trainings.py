@@ -1,43 +1,48 @@
-"""A published recipe trains for a few steps under torchrun, with its loader on generated data.
+"""A published recipe trains with its defaults under torchrun, on generated data.
 
 python -m bench.card.trainings SYSTEM SECONDS
+
+The result has the time to the first step, the recompilations after it, and the share of a step
+that is spent waiting for data. Other parts share the card and the cores meanwhile. The loader works
+ahead during the start, so a slow one may show only in a longer run: see --seconds of bench/gpu.py.
 """
 
 import math
+import os
 import shlex
 import time
 from pathlib import Path
 from statistics import median
 
 from .commands import TORCHRUN, finish, logged, losses, run, start, wait_for_steps
-from .turns import Result, folder, is_small, reserved, run_part, scratch
+from .turns import Result, clock, folder, is_small, run_part, scratch
 
-_STEPS = 6
-_GIB = {"lbm": 16, "stereo": 11, "moge": 13, "pi3": 20, "mvdiff": 26}
+_STEPS = 20
 # Few generated samples of the published size
 SYNTH = {
     "lbm": "--scenes 4 --val_scenes 0 --frames 24 --points 1024 --size 256x256",
     "stereo": "--scenes 4 --val_scenes 0 --size 400x800",
     "moge": "--scenes 4 --val_scenes 0 --size 480x640",
-    "pi3": "--scenes 2 --val_scenes 0 --frames 12 --size 240x320",
+    "pi3": "--scenes 2 --val_scenes 0 --frames 26 --size 240x320",
     "mvdiff": "--scenes 8 --size 256x256",
 }
-# The published networks from random weights. Only lbm's run is long enough to be compiled
+# The published networks from random weights. moge's and pi3's images change their size
 RECIPES = {
     "lbm": "--config lbm/configs/default.yaml data.root={data}/movi_f epochs=10000"
     " allow_random_backbone=true",
     "stereo": "--config stereo/configs/default.yaml allow_random_vit=true"
     " data.datasets='[{{name: generated, path: {data}/train}}]'",
     "moge": "--config moge/configs/v2.json allow_random_backbone=true"
+    " low_resolution_training_steps=0"  # the number of tokens changes too, as late in the recipe
     " data.datasets='[{{name: generated, path: {data}, label_type: synthetic}}]'",
-    "pi3": "--config pi3/configs/train_pi3_lowres.yaml data.tartanair.root={data}"
-    " data.weights.scannet=0 data.weights.co3d=0 data.image_num_range=[2,8] load_vggt=false"
-    " val.samples.scannet=0 val.samples.co3d=0 val.samples.tartanair=0 freeze_encoder=false"
-    " batch_size=24 clip_loss=0",
-    "mvdiff": "--config mvdiff/configs/image.yaml data.root={data} init={data}/../pipeline"
-    " from_scratch=true val.objects=0 val.train_objects=0 batch_size=8",
+    "pi3": "--config pi3/configs/train_pi3_highres.yaml data.tartanair.root={data}"
+    " data.weights.scannet=0 data.weights.co3d=0 init={data}/../weights/model.pt"
+    " val.samples.scannet=0 val.samples.co3d=0 val.samples.tartanair=0"
+    " clip_loss=0",  # or random weights would get no gradient
+    "mvdiff": "--config mvdiff/configs/image.yaml data.root={data} init={data}/../weights"
+    " from_scratch=true val.objects=0 val.train_objects=0",
 }
-_SHORT = ["max_steps=400", "checkpointing=true"]  # which leaves room for the other parts
+INITIALIZED = ("pi3", "mvdiff")  # from the files of random_weights.py
 QUIET = ["data.check=false", "save_every=0", "validate_every=0", "vis_every=0", "log_every=1"]
 TINY_DATA = {  # below the generated folder
     "lbm": "data.root={data}/movi_f val.root={data}/tapvid_davis.pkl",
@@ -69,21 +74,39 @@ def words_of(system: str, data: Path, is_tiny: bool) -> list[str]:
 def training_part(system: str, seconds: str) -> Result:
     data = generate(system, is_small())
     workspace = scratch() / "run"
-    words = [*words_of(system, data, is_small()), *QUIET, "workers=2", f"workspace={workspace}"]
-    if system != "lbm":
-        words += _SHORT
-    if system == "mvdiff" and not is_small():
-        run(["-m", "bench.card.pipeline", scratch() / "pipeline"], folder() / "pipeline.txt")
+    words = [*words_of(system, data, is_small()), *QUIET, f"workspace={workspace}"]
+    if system in INITIALIZED and not is_small():
+        writing = ["-m", "bench.card.random_weights", system, scratch() / "weights"]
+        run(writing, folder() / "weights.txt")
     log = folder() / "train.txt"
-    with reserved(_GIB[system]):
-        process = start([*TORCHRUN, *words], log)
-        wait_for_steps(process, workspace, _STEPS - 1)
-        time.sleep(float(seconds))
-        wait_for_steps(process, workspace, len(losses(workspace)) + 1)  # it does not hang
-        if process.poll() is not None:
-            finish(process, log)
+    os.environ["TORCH_LOGS"] = "recompiles"
+    begin = clock()
+    process = start([*TORCHRUN, *words], log)
+    wait_for_steps(process, workspace, 1)
+    first_step_s = clock() - begin
+    at_first_step = _recompilations(log)
+    wait_for_steps(process, workspace, 5 if is_small() else _STEPS - 1)
+    time.sleep(float(seconds))
+    wait_for_steps(process, workspace, len(losses(workspace)) + 1)  # it does not hang
+    if process.poll() is not None:
+        finish(process, log)
     # It is killed with this part, as its checkpoint would take up to 14 GB
-    return verdict(workspace)
+    result = verdict(workspace)
+    if "error" in result:
+        return result
+    return with_pace(result, logged(workspace), first_step_s, _recompilations(log) - at_first_step)
+
+
+def _recompilations(log: Path) -> int:
+    return log.read_bytes().count(b"Recompiling function")
+
+
+def with_pace(result: Result, rows: list[dict], first_step_s: float, recompilations: int) -> Result:
+    """Adds how fast a training began and went on. The median leaves out steps with a pause."""
+    waiting = median(row["time/data"] / row["time/step"] for row in rows[1:])
+    figures = {"first_step_s": first_step_s, "recompilations": recompilations, "data_wait": waiting}
+    text = f"first step after {first_step_s:.0f} s, then {recompilations} recompilations"
+    return figures | {"text": f"{result['text']}; {text}; waits {waiting:.0%} for data"}
 
 
 def verdict(workspace: Path) -> Result:

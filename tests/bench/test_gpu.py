@@ -42,7 +42,7 @@ BUG = "KeyError: 'depth'"
 ILLEGAL = "torch.AcceleratorError: CUDA error: an illegal memory access was encountered"
 HEAD = """
 import os, subprocess, sys, time
-from bench.card.turns import alone, folder, hand_in, reserved, run_part
+from bench.card.turns import alone, clock, folder, hand_in, run_part
 
 def note(event):
     with open(folder().parent / "events", "a") as file:
@@ -63,8 +63,8 @@ TIMED = """time.sleep({})
         note("was timed")"""
 
 
-def part(body: str = "pass") -> Part:
-    return ["-S", "-c", HEAD.format(body)]
+def part(body: str = "pass", gib: int = 1, timed_gib: int = 1) -> Part:
+    return Part(["-S", "-c", HEAD.format(body)], gib, timed_gib)
 
 
 def ending(error: str) -> Part:
@@ -90,7 +90,8 @@ def make_gpu(tmp_path, monkeypatch, capsys):
         screen = capsys.readouterr().out
         assert (tmp_path / "some-card.md").read_text() in screen
         rows = dict(re.findall(r"(?m)^\| (.*?) \|.*\| (.*) \|$", screen)[1:])
-        return SimpleNamespace(code=code, rows=rows, events=events.read_text().splitlines())
+        lines = events.read_text().splitlines()
+        return SimpleNamespace(code=code, rows=rows, events=lines, screen=screen)
 
     return make_gpu
 
@@ -98,11 +99,26 @@ def make_gpu(tmp_path, monkeypatch, capsys):
 # ------------------------------------------------------------------------------ turns
 
 
-def test_timings_wait_for_all_other_work_and_take_turns(make_gpu):
-    check = part('time.sleep(0.5); note("is checked")')
-    result = make_gpu({"a": part(TIMED.format(0)), "b": part(TIMED.format(0.3)), "c": check})
-    assert result.code == 0 and result.rows == dict.fromkeys("abc", "fine")
-    assert result.events[-4:] == ["a is timed", "a was timed", "b is timed", "b was timed"]
+BUSY = """begin, waited = clock(), time.monotonic()
+    while "was timed" not in (folder().parent / "events").read_text():
+        note("works")
+        time.sleep(0.01)
+    note(f"was paused for {(time.monotonic() - waited) - (clock() - begin)}")"""
+AFTER_B = """while "works" not in (folder().parent / "events").read_text(): time.sleep(0.01)
+    """
+
+
+def test_a_part_is_timed_when_it_is_ready_and_the_others_are_paused(make_gpu):
+    result = make_gpu({"a": part(AFTER_B + TIMED.format(0)), "b": part(BUSY)})
+    assert result.code == 0 and result.rows == dict.fromkeys("ab", "fine")
+    assert result.events[result.events.index("a is timed") + 1] == "a was timed"
+    assert float(result.events[-1].split()[-1]) >= 0.1
+
+
+def test_a_turn_waits_for_its_memory(make_gpu):
+    check = part('time.sleep(0.5); note("is checked")', gib=6)
+    result = make_gpu({"a": part(TIMED.format(0), timed_gib=6), "b": check})
+    assert result.code == 0 and result.events[-3:] == ["b is checked", "a is timed", "a was timed"]
 
 
 def test_a_small_machine_runs_one_part_after_another(make_gpu):
@@ -111,8 +127,8 @@ def test_a_small_machine_runs_one_part_after_another(make_gpu):
 
 
 def test_parts_that_do_not_fit_together_wait_for_each_other(make_gpu):
-    body = 'with reserved({}): note("takes"); time.sleep(0.3); note("gives")'
-    events = make_gpu({"a": part(body.format(6)), "b": part(body.format(99))}).events
+    body = 'note("takes"); time.sleep(0.3); note("gives")'
+    events = make_gpu({"a": part(body, gib=6), "b": part(body, gib=99)}).events
     assert [it.split()[1] for it in events if "starts" not in it] == ["takes", "gives"] * 2
 
 
@@ -137,27 +153,36 @@ def test_a_crash_fails_and_the_other_parts_run(make_gpu, crash, reason):
     assert result.code == 1 and result.rows == {"a": f"FAILED: {reason}", "b": "fine"}
 
 
-@pytest.mark.parametrize("context", ["reserved(1)", "alone()"])
+@pytest.mark.parametrize("context", ["open(os.devnull)", "alone()"])
 def test_a_hang_fails_and_ends_with_its_workers(make_gpu, context, monkeypatch):
-    monkeypatch.setattr(processes, "PREPARING", 2 / 120)
-    monkeypatch.setattr(processes, "_TURN", 1 / 120)
+    monkeypatch.setattr(processes, "HANGING", 0)
     worker = 'subprocess.Popen(["sleep", "60"], start_new_session=True)'  # as torchrun's
     hang = part(f"note({worker}.pid)\n    with {context}: time.sleep(60)")
-    result = make_gpu({"a": hang, "b": part(TIMED.format(0))})
+    result = make_gpu({"a": hang, "b": part(TIMED.format(0))}, seconds=10)
     assert result.code == 1 and "hangs" in result.rows["a"] and result.rows["b"] == "fine"
     (pid,) = re.findall(r"\d+", " ".join(result.events))
     assert not forks.is_alive(int(pid))
 
 
-def test_it_ends_in_time_and_a_rerun_goes_on(make_gpu, monkeypatch):
-    monkeypatch.setattr(processes, "PREPARING", 100)
+def test_it_ends_in_time_and_a_rerun_goes_on(make_gpu):
     begin = time.monotonic()
     parts = {"a": part(), "b": part("time.sleep(60)"), "c": part()}
     result = make_gpu(parts, seconds=2, at_once=1)
     assert time.monotonic() - begin < 30 and result.code == 1
-    assert result.rows["a"] == "fine" and "no time was left" in result.rows["c"]
+    assert result.rows == {"a": "fine", "b": "not run yet", "c": "not run yet"}
+    assert "1 passed, 0 failed, 2 left" in result.screen
     again = make_gpu(parts | {"b": part()}, at_once=1)
     assert again.code == 0 and again.events == ["b starts", "c starts"]
+
+
+def test_a_part_that_has_failed_does_not_hold_up_the_rest(make_gpu):
+    assert make_gpu({"a": ending(BUG)}).code == 1
+    assert make_gpu({"a": part(), "b": part()}, at_once=1).events == ["b starts", "a starts"]
+
+
+def test_a_wrong_result_is_kept_when_the_time_is_up(make_gpu):
+    result = make_gpu({"a": part("hand_in({'error': 'wrong'}); time.sleep(60)")}, seconds=3)
+    assert result.rows == {"a": "FAILED: wrong"}
 
 
 @pytest.mark.parametrize(
@@ -192,6 +217,7 @@ def test_parts_are_chosen_by_name_or_by_their_beginning():
 def test_each_timed_part_has_the_official_time_beside_it():
     official = official_seconds("nvidia-h200")
     timed = {name for name in gpu.all_parts(0) if name.startswith(("step", "infer"))}
+    assert timed >= official.keys() - {it for it in official if "pi3x" in it}
     assert timed - official.keys() == {"step lbm, CUDA graphs"} and not official_seconds("other")
     figures = {"s": 0.5, "min_s": 0.4, "max_s": 0.6, "gib": 9, "kernel_s": 0.3, "outputs": 0.01}
     row = table({"step lbm, CUDA graphs": figures | {"launches": 7, "waits": 1}}, official)
@@ -257,6 +283,21 @@ def test_a_training_that_does_not_learn_fails(verdict, reason, losses):
 )
 def test_an_ordinary_loss_passes(verdict, losses):
     assert verdict(losses)["text"].startswith(f"{len(losses)} steps")
+
+
+def test_a_training_reports_its_pace():
+    seconds = [(90, 50), (1, 0.2), (30, 29), (2, 0.4), (1, 0.1)]  # the start, and a pause
+    rows = [{"time/step": step, "time/data": data} for step, data in seconds]
+    result = trainings.with_pace({"text": "5 steps"}, rows, 95.0, 3)
+    assert result["data_wait"] == pytest.approx(0.2)
+    assert re.fullmatch(r"5 steps.* 95 s.* 3 recompilations.* 20%.*", result["text"])
+
+
+@pytest.mark.parametrize("system", trainings.RECIPES)
+def test_a_training_has_the_defaults_of_its_recipe(system):
+    _, *words = trainings.words_of(system, Path("data"), is_tiny=False)
+    typed = {word.partition("=")[0] for word in [*words, *trainings.QUIET]}
+    assert not typed & {"checkpointing", "compile", "amp", "batch_size", "max_steps", "workers"}
 
 
 @pytest.mark.parametrize("rows", [1, 2, 5, 10, 60])
@@ -331,9 +372,8 @@ def test_the_gpu_tests_are_collected_with_only_the_requirements_and_pytest():
 
 
 SCENES = dict.fromkeys(trainings.RECIPES, "--scenes 4 --val_scenes 0 --size 64x64")
-SCENES["pi3"] = "--scenes 1 --val_scenes 0 --frames 12 --size 48x64"
+SCENES["pi3"] = "--scenes 1 --val_scenes 0 --frames 26 --size 48x64"
 SCENES["mvdiff"] = "--scenes 8 --size 32x32"
-SHALLOW = {"pi3": "model.dec_depth=2 model.head_depth=1"}  # parts without pretrained weights
 
 
 class Built(BaseException):
@@ -360,9 +400,9 @@ def test_the_published_networks_are_built_without_a_download(
         *trainings.QUIET,
         f"workspace={tmp_path}/run",
     ]
-    if system == "mvdiff":
-        run("-m", "bench.card.pipeline", tmp_path / "pipeline")
-        words.append(f"init={tmp_path / 'pipeline'}")
+    if system in trainings.INITIALIZED:
+        run("-m", "bench.card.random_weights", system, tmp_path / "weights")
+        words = [word.replace("data/../", "") for word in words]  # data is a link
     train = import_module(f"{system}.train")
     monkeypatch.chdir(ROOT)
     monkeypatch.setenv("TORCH_HOME", str(tmp_path / "torch"))
@@ -370,6 +410,6 @@ def test_the_published_networks_are_built_without_a_download(
     monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "hub"))
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
     monkeypatch.setattr(train, "build_optimizer", built)
-    monkeypatch.setattr(sys, "argv", [*words, "workers=0", *SHALLOW.get(system, "").split()])
+    monkeypatch.setattr(sys, "argv", [*words, "workers=0"])
     with NoRandomInit(), pytest.raises(Built):
         train.main()
