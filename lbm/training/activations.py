@@ -1,6 +1,9 @@
 """The memory of a step without recomputation, for `checkpointing: auto`."""
 
 import math
+from collections.abc import Sequence
+
+from torch.optim import Optimizer
 
 from common.activations import has_room, is_automatic, is_within
 from common.log import Logger
@@ -15,14 +18,16 @@ _PIXELS = 512 * 384
 _POINTS = 256
 
 
-def choose_checkpointing(model: LBM, cfg: Options, log: Logger) -> None:
+def choose_checkpointing(
+    model: LBM, cfg: Options, log: Logger, optimizers: Sequence[Optimizer]
+) -> None:
     """With `checkpointing: auto`, turns recomputation on if a GPU has no room without it.
 
     The published batch fits most cards, so a CPU, a larger network and CUDA graphs keep it off.
     """
     if not (is_automatic(cfg) and all(gather(may_recompute(cfg) and model.device.type == "cuda"))):
         return
-    if not has_room(model, activation_bytes(cfg), log.text):
+    if not has_room(model, activation_bytes(model, cfg), log.text, optimizers):
         model.checkpointing = model.backbone.checkpointing = True
 
 
@@ -31,7 +36,7 @@ def may_recompute(cfg: Options) -> bool:
     return not cfg.cuda_graphs and is_within(sizes, cfg.defaults.model)
 
 
-def activation_bytes(cfg: Options) -> float:
+def activation_bytes(model: LBM, cfg: Options) -> float:
     size = max(math.prod(cfg.model.input_size) / _PIXELS, cfg.data.points / _POINTS)
     precision = 2 if cfg.amp == "off" else 1
     return _BYTES_PER_FRAME * cfg.batch_size * cfg.data.frames * size * precision

@@ -6,9 +6,10 @@ from collections import OrderedDict
 
 import numpy as np
 import torch
-import torch.nn.functional as F
 from PIL import Image
 from torch import Tensor, nn
+
+from .attend import attend
 
 MEAN = (0.48145466, 0.4578275, 0.40821073)
 STD = (0.26862954, 0.26130258, 0.27577711)
@@ -67,7 +68,7 @@ class SelfAttention(nn.Module):
         parts = self.q_proj(x), self.k_proj(x), self.v_proj(x)
         # (N, T, C) -> (N, heads, T, C / heads)
         parts = [part.unflatten(-1, (self.heads, -1)).transpose(1, 2) for part in parts]
-        return self.out_proj(F.scaled_dot_product_attention(*parts).transpose(1, 2).flatten(2))
+        return self.out_proj(attend(*parts).transpose(1, 2).flatten(2))
 
 
 class MLP(nn.Module):

@@ -1,13 +1,15 @@
-"""Cache of frozen-encoder features, for images that are seen repeatedly.
+"""Caches of frozen-encoder features, for images that are seen repeatedly.
 
 The file stands byte-identical in `moge/` and `pi3/`, see tests/project/test_copies.py.
 """
 
 import hashlib
 from collections.abc import Callable
+from itertools import zip_longest
+from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 Layers = tuple[tuple[Tensor, Tensor], ...]  # (patch tokens, class token) for each layer in use
 LIMIT = 4 * 2**30  # bytes
@@ -44,3 +46,31 @@ class FeatureStore:
             patches, tokens = map(torch.stack, zip(*images_of_layer, strict=True))
             layers.append((patches.to(images), tokens.to(images)))
         return tuple(layers)
+
+
+class LastFeatures:
+    """Keeps the features of one batch, for a teacher and a student with the same frozen encoder."""
+
+    def __init__(self) -> None:
+        self.images: Tensor | None = None
+        self.layers: Any = None
+
+    def find(self, images: Tensor, compute: Callable[[Tensor], Any]) -> Any:
+        """Returns compute(images), which it calls only if the last images were different."""
+        if self.images is None or images.requires_grad or not images.equal(self.images):
+            self.images = images
+            self.layers = compute(images)
+        return self.layers
+
+
+def is_same_encoder(student: nn.Module, teacher: nn.Module) -> bool:
+    """Whether both have the same frozen weights, and the student has no hook and no dropout."""
+    for own, other in zip_longest(student.parameters(), teacher.parameters()):
+        if own is not other or own.requires_grad:
+            return False
+    for part in student.modules():
+        if part._forward_hooks or part._forward_pre_hooks:
+            return False
+        if isinstance(part, nn.Dropout) and part.p:
+            return False
+    return True

@@ -10,6 +10,8 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from .attend import attend
+
 SKY = 2  # class in ADE20K
 IMAGENET_MEAN = (0.485, 0.456, 0.406)
 IMAGENET_STD = (0.229, 0.224, 0.225)
@@ -122,7 +124,7 @@ class Attention(nn.Module):
             context = self.norm(self.sr(x.permute(0, 3, 1, 2)).permute(0, 2, 3, 1))
         k, v = self.kv(context).chunk(2, dim=-1)
         q = self.heads(self.q(x))
-        out = F.scaled_dot_product_attention(q, self.heads(k), self.heads(v))
+        out = attend(q, self.heads(k), self.heads(v))
         return self.proj(out.transpose(1, 2).reshape(x.shape))
 
     def heads(self, x: Tensor) -> Tensor:

@@ -1,6 +1,9 @@
 """The memory of a step without recomputation, for `checkpointing: auto`."""
 
 import math
+from collections.abc import Sequence
+
+from torch.optim import Optimizer
 
 from common.activations import has_room, is_automatic, is_within
 from common.log import Logger
@@ -15,15 +18,20 @@ _BLOCKS = 46
 _OWN_CHOICES = ("num_dec_blk_to_checkpoint", "model.num_dec_blk_not_to_checkpoint")
 
 
-def choose_checkpointing(model: Pi3, cfg: Options, log: Logger) -> None:
-    """With `checkpointing: auto`, turns recomputation off if the largest batch fits without. A
-    number of blocks that the user has chosen stays.
-    """
-    trains_decoder = any(weight.requires_grad for weight in model.decoder.parameters())
-    if not is_automatic(cfg) or not trains_decoder or any(map(cfg.is_chosen, _OWN_CHOICES)):
+def choose_checkpointing(
+    model: Pi3, cfg: Options, log: Logger, optimizers: Sequence[Optimizer]
+) -> None:
+    """With `checkpointing: auto`, turns recomputation off if the largest batch fits without."""
+    if not (is_automatic(cfg) and may_keep(model, cfg)):
         return
-    if has_room(model, activation_bytes(model, cfg), log.text):
+    if has_room(model, activation_bytes(model, cfg), log.text, optimizers):
         model.blocks_kept = len(model.decoder)
+
+
+def may_keep(model: Pi3, cfg: Options) -> bool:
+    """A frozen decoder has nothing to keep, and a number of blocks that the user chose stays."""
+    trains_decoder = any(weight.requires_grad for weight in model.decoder.parameters())
+    return trains_decoder and not any(map(cfg.is_chosen, _OWN_CHOICES))
 
 
 def activation_bytes(model: Pi3, cfg: Options) -> float | None:

@@ -86,6 +86,8 @@ def total_loss(
         "given_translation": given_translation,
         "given_rotation": given_rotation,
     }
+    if "confidence" not in weights:  # it is preserved
+        del terms["confidence"]
     losses = {name: weights[name] * term for name, term in terms.items()}
     losses["loss"] = torch.stack(list(losses.values())).sum()
     return losses | {"points": masked_mean(error.detach(), mask[..., None])}

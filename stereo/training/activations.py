@@ -1,6 +1,9 @@
 """The memory of a step without recomputation, for `checkpointing: auto`."""
 
 import math
+from collections.abc import Sequence
+
+from torch.optim import Optimizer
 
 from common.activations import has_room, is_automatic, is_within
 from common.log import Logger
@@ -12,13 +15,15 @@ from ..model import FoundationStereo
 _BYTES_PER_PIXEL = 50_500
 
 
-def choose_checkpointing(model: FoundationStereo, cfg: Options, log: Logger) -> None:
+def choose_checkpointing(
+    model: FoundationStereo, cfg: Options, log: Logger, optimizers: Sequence[Optimizer]
+) -> None:
     """With `checkpointing: auto`, turns recomputation off if the largest batch fits without."""
-    if is_automatic(cfg) and has_room(model, activation_bytes(cfg), log.text):
+    if is_automatic(cfg) and has_room(model, activation_bytes(model, cfg), log.text, optimizers):
         model.checkpointing = False
 
 
-def activation_bytes(cfg: Options) -> float | None:
+def activation_bytes(model: FoundationStereo, cfg: Options) -> float | None:
     if not is_within(cfg.model, cfg.defaults.model):
         return None
     sizes = cfg.data.image_sizes

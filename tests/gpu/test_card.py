@@ -19,6 +19,7 @@ from common import data, dist, optim, scope
 from common.compiling import can_compile
 from common.errors import message_for
 from common.gpu import keeping_switches
+from common.memory import free_memory
 from lbm.training.compiling import capture_step
 from moge.nets.dinov2 import DINOv2
 
@@ -188,3 +189,15 @@ def test_every_optimizer_steps_and_skips_as_in_train_py(name):
         elif not is_bad:
             optimizer.step()
         assert layer.weight.isfinite().all() and before.equal(layer.weight) == is_bad
+
+
+# ------------------------------------------------------------------------------ memory
+
+
+def test_free_memory_respects_a_memory_fraction():
+    total = torch.cuda.mem_get_info()[1]
+    torch.cuda.set_per_process_memory_fraction(0.01)
+    try:
+        assert free_memory("cuda") == pytest.approx(0.01 * total - torch.cuda.memory_allocated())
+    finally:
+        torch.cuda.set_per_process_memory_fraction(1.0)

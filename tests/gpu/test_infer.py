@@ -9,7 +9,7 @@ import pytest
 import runs
 from contract import NETWORKS
 from gpu_programs import assert_near
-from gpu_runs import cases, program
+from gpu_runs import EVALUATION, INFER, cases, program
 from pretended_gpu import CARDS
 from runs import run
 from systems import NAMES, tiny_data
@@ -18,21 +18,6 @@ from tiny_exports import list_files, picture
 from common.images import write_image
 
 slow = pytest.mark.slow
-INFER = {
-    "lbm": "demo/clip --grid 3 --max_frames 3 --no_video",
-    "stereo": "demo/left.jpg demo/right.jpg --iters 2 --scale 0.25 --format npz",
-    "moge": "demo/cup.jpg --num_tokens 50 --resize 100",
-    "pi3": "demo/shelf/color --interval 7 --pixel_limit 5000",
-    "mvdiff": "demo/object.png --steps 1",
-}
-
-EVALUATION = {  # the data below the generated folder, and options
-    "lbm": "tapvid_davis.pkl --limit 1 --memory_size 2",
-    "stereo": "val --limit 1 --iters 1",
-    "moge": ". --limit 1 --num_tokens 50",
-    "pi3": "val --kind tartanair --width 56",
-    "mvdiff": ". --limit 1 --steps 1",
-}
 
 
 def assert_same_results(found, expected) -> None:

@@ -178,3 +178,33 @@ def test_deterministic_runs_give_the_same_weights(name, card, train, tmp_path):
         train(name, card, {"deterministic": "true"}, workspace=workspace)
     first, second = (checkpoint(tmp_path / it, 2)["model"] for it in ("first", "second"))
     assert difference(first, second) == []
+
+
+NOTING_AUTOCAST = """
+import sys, torch
+from importlib import import_module
+
+def note(module, _):
+    if not torch.is_grad_enabled() and torch.is_autocast_enabled("cuda"):
+        dtypes.add(torch.get_autocast_dtype("cuda"))
+
+dtypes = set()
+torch.nn.modules.module.register_module_forward_pre_hook(note)
+sys.path.insert(0, "")
+sys.argv = sys.argv[1:]
+import_module(sys.argv[0].split("/")[0] + ".train").main()
+print("evaluated in", dtypes)
+"""
+
+
+@pytest.mark.expensive
+@pytest.mark.parametrize(
+    "name", ["pi3", *(pytest.param(it, marks=slow) for it in ("stereo", "mvdiff"))]
+)
+def test_validation_has_the_precision_of_the_training(name, tmp_path, tmp_path_factory):
+    """In fp16, weights that are healthy in bf16 could overflow, and would never be the best."""
+    options = {"amp": "on", "steps": 1, "validate_every": 1, "workers": 0}
+    words = SYSTEMS[name].words(tiny_data(tmp_path_factory, name), tmp_path / "run", options)
+    output = run("-c", NOTING_AUTOCAST, *words, gpu="h100")
+    assert "evaluated in {torch.bfloat16}" in output
+    assert (tmp_path / "run" / "checkpoint" / "best.pt").exists()

@@ -484,3 +484,17 @@ def test_tracks_take_little_more_memory_than_their_result(announced):
     assert np.isnan(found["tracks"][:100, -1]).all() and found["visible"][:, -1].sum() == 1900
     if announced == 2000:  # else the file was wrong about its length
         assert peak < 1.1 * sum(values.nbytes for values in found.values())
+
+
+def test_an_overflow_in_one_cell_shows_in_all_results():
+    model = small(num_layers=2).eval()
+    frames = list(np.random.default_rng(0).integers(0, 256, (2, 40, 50, 3), np.uint8))
+    tracker = Tracker(model, [[9, 9]], frames[0])
+    assert np.isfinite(tracker.step(frames[0])["points"]).all()
+
+    def overflow(_, __, features):
+        features[..., 0, -1, -1] = torch.inf
+
+    model.backbone.register_forward_hook(overflow)
+    found = tracker.step(frames[1])
+    assert np.isnan(found["points"]).all() and np.isnan(found["uncertainty"]).all()

@@ -13,7 +13,7 @@ TWINS = [
     ["moge/nets/timm_vit.py", "pi3/nets/timm_vit.py"],
     ["moge/nets/group_norm.py", "pi3/nets/group_norm.py"],
     ["moge/nets/feature_store.py", "pi3/nets/feature_store.py"],
-    [f"{name}/nets/attend.py" for name in ("stereo", "moge", "pi3", "mvdiff")],
+    [f"{name}/nets/attend.py" for name in ("lbm", "stereo", "moge", "pi3", "mvdiff")],
     [f"{name}/nets/graphs.py" for name in ("lbm", "stereo", "mvdiff")],
     [f"{name}/nets/host.py" for name in ("lbm", "stereo", "moge", "pi3", "mvdiff")],
 ]

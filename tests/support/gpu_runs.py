@@ -11,6 +11,21 @@ from runs import checkpoint, metrics, run
 from systems import NAMES, SYSTEMS, tiny_data
 
 PRECISION = {"h100": "bfloat16", "t4": "float16"}
+INFER = {
+    "lbm": "demo/clip --grid 3 --max_frames 3 --no_video",
+    "stereo": "demo/left.jpg demo/right.jpg --iters 2 --scale 0.25 --format npz",
+    "moge": "demo/cup.jpg --num_tokens 50 --resize 100",
+    "pi3": "demo/shelf/color --interval 7 --pixel_limit 5000",
+    "mvdiff": "demo/object.png --steps 1",
+}
+
+EVALUATION = {  # the data below the generated folder, and options
+    "lbm": "tapvid_davis.pkl --limit 1 --memory_size 2",
+    "stereo": "val --limit 1 --iters 1",
+    "moge": ". --limit 1 --num_tokens 50",
+    "pi3": "val --kind tartanair --width 56",
+    "mvdiff": ". --limit 1 --steps 1",
+}
 
 
 def cases(names=NAMES, **in_ci: str):

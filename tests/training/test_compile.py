@@ -2,11 +2,14 @@
 
 import pytest
 import torch
+from dynamo import fresh_compiler as fresh_compiler
 from repetitions import one_of
 from runs import run, script
 from systems import NAMES, SYSTEMS, tiny_data
 
 from bench.recipes import configured_step, read_config
+from common import dist, scope
+from common.compiling import can_compile
 
 pytestmark = pytest.mark.expensive
 
@@ -54,3 +57,28 @@ def test_bench_compiles_the_unet(monkeypatch):
     unet = trained[1].model
     assert {*unet.down_blocks[2].attentions, *unet.up_blocks[3].resnets} < set(compiled)
     assert set(compiled) < set(unet.modules())
+
+
+def test_ddp_does_not_cut_a_compiled_block(tmp_path, fresh_compiler):
+    graphs = []
+    block = torch.nn.Sequential(*(torch.nn.Linear(1024, 1024) for _ in range(3)))  # 4 MB each
+    store = torch.distributed.FileStore(str(tmp_path / "store"))
+    with scope.running(scope.Command(print)):
+        torch.distributed.init_process_group("gloo", store=store, rank=0, world_size=1)
+        scope.on_exit(dist.finish)
+        assert can_compile(pytest.fail)
+        block.compile(backend=lambda graph, _: graphs.append(graph) or graph.forward)
+        net = torch.nn.parallel.DistributedDataParallel(block, bucket_cap_mb=1)
+        net(torch.ones(1, 1024))
+        del net
+    assert len(graphs) == 1
+
+
+def test_a_failed_compilation_ends_with_its_command(tmp_path, tmp_path_factory, fresh_compiler):
+    options = {"max_steps": 1, "workers": 0, "compile": "true"}
+    words = SYSTEMS["lbm"].words(tiny_data(tmp_path_factory, "lbm"), tmp_path / "run", options)
+    with torch.compiler.set_stance("fail_on_recompile"):
+        with pytest.raises(RuntimeError, match="fail_on_recompile"):
+            script(*words)
+        with pytest.raises(RuntimeError, match="fail_on_recompile"):
+            torch.compile(lambda x: x + 1, backend="eager")(torch.ones(2))
