@@ -429,14 +429,21 @@ def _locate(text: str, schema: Schema) -> Path:
 
 def _follow_run(file: Path, tree: Config) -> None:
     """A run's config.yaml names the folder that it is in now, unless its `workspace` was edited."""
+    named = Path(str(tree.get("workspace"))).resolve()
     saved = sorted(file.parent.glob("checkpoint/*_optimizer.pt")) if is_of_run(file) else []
-    if not saved or Path(str(tree.get("workspace"))).resolve() == file.parent.resolve():
+    log = file.with_name("log.txt")
+    if named == file.parent.resolve():
         return
-    with suppress(Exception):  # a damaged file can raise anything; the resume reports it
-        stored = find(load_torch(saved[-1]), "run.options.workspace")
-        if stored not in (MISSING, tree.get("workspace")):
-            return
-    tree.workspace = str(file.parent)
+    if saved:
+        with suppress(Exception):  # a damaged file can raise anything; the resume reports it
+            stored = find(load_torch(saved[-1]), "run.options.workspace")
+            if stored not in (MISSING, tree.get("workspace")):
+                return
+        tree.workspace = str(file.parent)
+    elif file.name == "config.yaml" and log.is_file():  # it has ended before its first save
+        lines = log.read_text(encoding="utf-8", errors="replace").splitlines()
+        if f"workspace: {named}" in lines:
+            tree.workspace = str(file.parent)
 
 
 # ------------------------------------------------------------------------------ merging

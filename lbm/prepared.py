@@ -16,6 +16,7 @@ from common.overlap import Image, load_ids
 
 ARRAYS = ("frames.npy", "frames.jpg.npz")  # the prepared frames: lossless, and as JPEGs
 MADE_FROM = ".prepared.json"
+MIDDLE = "/middle"  # after a clip's name: the key of its middle frame's ID
 
 
 def original_tracks(folder: Path) -> list[Path]:
@@ -74,10 +75,20 @@ def first_images(root: Path, names: Iterable[str]) -> Iterator[Image | None]:
     Earlier versions of `prepare` stored no IDs. For such clips, yields None if the original frames
     are gone.
     """
+    return _images(root, names, "", 0)
+
+
+def middle_images(root: Path, names: Iterable[str]) -> Iterator[Image | None]:
+    """The same for the middle frame, which tells clips apart that begin alike."""
+    return _images(root, names, MIDDLE, 0.5)
+
+
+def _images(root: Path, names: Iterable[str], suffix: str, share: float) -> Iterator[Image | None]:
     stored_id = load_ids(root)
     is_packed = bool(packed_at(root)[0])  # its frames may be remote, and cannot change
     for name in names:
         if is_packed and storage.is_file(root / name / MADE_FROM) and stored_id(name):
-            yield stored_id(name)
+            yield stored_id(name + suffix)
         else:
-            yield next(iter(original_frames(root / name)), stored_id(name))
+            frames = original_frames(root / name)
+            yield frames[int(share * len(frames))] if frames else stored_id(name + suffix)

@@ -191,7 +191,8 @@ def idle_options(cfg: Options, model: Any, sets: RunData) -> Iterator[Idle]:
     if getattr(model, "scale_head", None) is None:
         terms = config.flatten({"loss": {label: cfg.loss.get(label) for label in sorted(used)}})
         keys = [key.removesuffix(".function") for key in terms if terms[key] == "metric_scale_loss"]
-        yield " ".join(keys), "the model has no scale head: see model.scale_head in v2.json"
+        reason = "the model has no scale head: see model.scale_head in v2.json"
+        yield " ".join(keys), reason, "model.scale_head"
     yield from command_line.overridden_by_sets(cfg)
     yield from command_line.idle_in_schedule(cfg.lr_scheduler)
     yield from command_line.idle_in_groups(cfg, model)
@@ -216,7 +217,8 @@ def _idle_rates(cfg: Options) -> Iterator[Idle]:
             keys = f"optimizer.params.{number}.lr"
             if number == _encoder_group(cfg):
                 keys += " encoder_lr"
-            yield keys, f"lr_scheduler holds this rate at 0 in all {cfg.steps} steps"
+            reason = f"lr_scheduler holds this rate at 0 in all {cfg.steps} steps"
+            yield keys, reason, "lr_scheduler steps"
 
 
 def _required(cfg: Options) -> list[str]:
