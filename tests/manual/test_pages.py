@@ -118,10 +118,13 @@ def test_the_benchmarks_tables_have_the_published_numbers(system):
 # ------------------------------------------------------------------------------ commands
 
 
+WITH_OWN_TESTS = ("benchmarks", "changing", "copying", "fine-tuning", "planning", "training")
+
+
 def test_every_command_and_snippet_is_on_a_page_that_tests_run():
     tested = {command for system in SYSTEMS for command in manual_commands(system)}
     for page in set(MANUAL) - {ROOT / "README.md"}:
-        if page.stem not in ("benchmarks", "changing", "fine-tuning", "planning", "copying"):
+        if page.stem not in WITH_OWN_TESTS:
             assert set(readme_commands(page)) <= tested, page
         has_one = page.stem in ("README", "changing", "copying", "python")
         assert page.read_text().count("```python") <= has_one, page
@@ -161,10 +164,10 @@ def test_a_page_makes_its_data_and_runs_before_it_uses_them():
 TRAINING = re.compile(r"^(?:python|torchrun|sbatch) (?:.* )?(\w+)/train\.py (.*)", re.M)
 
 
-def trainings() -> list[tuple[str, list[str]]]:
+def trainings(pages: list[Path] = MANUAL) -> list[tuple[str, list[str]]]:
     """(system, arguments) of the manual's training commands, with `key=value` as `--key value`."""
     found = []
-    for page in MANUAL:
+    for page in pages:
         for system, arguments in TRAINING.findall(page.read_text().replace("\\\n", "")):
             arguments = re.sub(r"(?<!\S)(?:--)?([\w.]+)=", r"--\1 ", arguments)
             found.append((system, shlex.split(arguments, comments=True)))
@@ -193,7 +196,10 @@ def workspace_of(system: str, words: list[str]) -> str:
 def test_different_trainings_have_different_workspaces():
     """In one workspace, the later command would be refused, or would continue the earlier run."""
     commands = defaultdict(set)
-    for system, words in trainings():
+    guide = ROOT / "docs/training.md"  # it continues its runs on purpose, as its own test shows
+    for system, words in trainings([guide]):
+        commands[workspace_of(system, words)].add("the guide's")
+    for system, words in trainings([page for page in MANUAL if page != guide]):
         # One process with accumulation=2 is the same training as two processes.
         command = " ".join([system, *words]).removesuffix(" --accumulation 2")
         commands[workspace_of(system, words)].add(command)
@@ -207,10 +213,10 @@ def last_number(pattern: str, text: str) -> int:
 
 def test_the_examples_for_clusters_have_the_published_batch():
     """The learning rate does not follow the batch size."""
-    published = {"lbm": 16, "stereo": 128, "pi3": 512}
+    published = {"lbm": 16, "stereo": 128}
     job = (ROOT / "job.sh").read_text()
     defaults = " ".join(re.findall(r"^#SBATCH (.*)", job, re.M))
-    text = job + (ROOT / "docs" / "training.md").read_text()
+    text = job + (ROOT / "docs" / "training.md").read_text().replace("\\\n", "")
     examples = re.findall(r"^[# ]*((?:sbatch|torchrun --nnodes) .* (\w+)/train\.py.*)", text, re.M)
     assert {system for _, system in examples} == set(published)
     for command, system in examples:
@@ -233,7 +239,7 @@ def test_the_manual_uses_no_aliases():
 
 
 def test_the_example_of_a_mixture_is_a_config_of_stereo(tmp_path):
-    text = section("training", "Several data sets").split("```yaml\n")[1].split("```")[0]
+    text = section("training", "Mix several data sets").split("```yaml\n")[1].split("```")[0]
     (tmp_path / "mix.yaml").write_text(text)
     words = ["--config", f"{ROOT}/stereo/configs/own.yaml", "--config", f"{tmp_path}/mix.yaml"]
     sets = import_module("stereo.train").parse([*words, "--init", "small"]).data.datasets

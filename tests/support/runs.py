@@ -257,7 +257,7 @@ def readme_commands(path: Path, title: str = "") -> list[str]:
     return commands
 
 
-PAGES = ("training", "recipes", "data-formats", "evaluation")
+PAGES = ("recipes", "data-formats", "evaluation")
 
 
 def manual_commands(system: str) -> list[str]:
