@@ -1,9 +1,7 @@
 """The memory of a step without recomputation, for `checkpointing: auto`."""
 
 import math
-from collections.abc import Sequence
 
-from torch.optim import Optimizer
 
 from common.activations import has_room, is_automatic, is_within
 from common.log import Logger
@@ -18,16 +16,14 @@ _PIXELS = 512 * 384
 _POINTS = 256
 
 
-def choose_checkpointing(
-    model: LBM, cfg: Options, log: Logger, optimizers: Sequence[Optimizer]
-) -> None:
+def choose_checkpointing(model: LBM, cfg: Options, log: Logger) -> None:
     """With `checkpointing: auto`, turns recomputation on if a GPU has no room without it.
 
     The published batch fits most cards, so a CPU, a larger network and CUDA graphs keep it off.
     """
     if not (is_automatic(cfg) and all(gather(may_recompute(cfg) and model.device.type == "cuda"))):
         return
-    if not has_room(model, activation_bytes(model, cfg), log.text, optimizers):
+    if not has_room(model, activation_bytes(model, cfg), log.text):
         model.checkpointing = model.backbone.checkpointing = True
 
 

@@ -1,11 +1,8 @@
 """The memory of a step without recomputation, for `checkpointing: auto`."""
 
 import math
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
-
-from torch.optim import Optimizer
 
 from common import config
 from common.activations import has_room, is_automatic, is_within
@@ -20,11 +17,9 @@ _BYTES_PER_TOKEN = 3_000_000
 _BYTES_PER_PIXEL = 1_500
 
 
-def choose_checkpointing(
-    model: Any, cfg: Options, log: Logger, optimizers: Sequence[Optimizer]
-) -> None:
+def choose_checkpointing(model: Any, cfg: Options, log: Logger) -> None:
     """With `checkpointing: auto`, turns recomputation off if the largest batch fits without."""
-    if is_automatic(cfg) and has_room(model, activation_bytes(model, cfg), log.text, optimizers):
+    if is_automatic(cfg) and has_room(model, activation_bytes(model, cfg), log.text):
         for part in model.modules():
             if hasattr(part, "checkpointing"):
                 part.checkpointing = False

@@ -5,10 +5,7 @@ compiled losses gained 2 % on an H200.
 """
 
 import math
-from collections.abc import Sequence
 from typing import Any
-
-from torch.optim import Optimizer
 
 from common.compiling import begin, is_wanted, use_dynamic_sizes
 from common.log import Logger
@@ -17,18 +14,12 @@ from common.options import Options
 from .activations import choose_checkpointing
 
 
-def speed_up(
-    model: Any,
-    cfg: Options,
-    log: Logger,
-    steps: float = math.inf,
-    optimizers: Sequence[Optimizer] = (),
-) -> None:
+def speed_up(model: Any, cfg: Options, log: Logger, steps: float = math.inf) -> None:
     """Decides `checkpointing: auto`, and compiles in place for a run of so many steps.
 
     Call this on all ranks, after copying the model for an EMA, and before DDP.
     """
-    choose_checkpointing(model, cfg, log, optimizers)
+    choose_checkpointing(model, cfg, log)
     if not (is_wanted(cfg, model, steps) and begin(cfg, log.text)):
         return
     use_dynamic_sizes()

@@ -1,9 +1,5 @@
 """The memory of a step without recomputation, for `checkpointing: auto`."""
 
-from collections.abc import Sequence
-
-from torch.optim import Optimizer
-
 from common.activations import has_room, is_automatic
 from common.log import Logger
 from common.options import Options
@@ -17,11 +13,9 @@ _PER_DOMAIN_ATTENTION = 0.15  # more, for each of the two places where the domai
 _PUBLISHED_WEIGHTS = 915e6
 
 
-def choose_checkpointing(
-    model: UNet, cfg: Options, log: Logger, optimizers: Sequence[Optimizer]
-) -> None:
+def choose_checkpointing(model: UNet, cfg: Options, log: Logger) -> None:
     """With `checkpointing: auto`, turns recomputation off if the largest batch fits without."""
-    if is_automatic(cfg) and has_room(model, activation_bytes(model, cfg), log.text, optimizers):
+    if is_automatic(cfg) and has_room(model, activation_bytes(model, cfg), log.text):
         for part in model.modules():
             if isinstance(part, Level):
                 part.checkpointing = False

@@ -5,11 +5,9 @@ long to compile, and gain little.
 """
 
 import math
-from collections.abc import Sequence
 from typing import Any
 
 import torch
-from torch.optim import Optimizer
 
 from common import scope
 from common.compiling import begin, is_wanted
@@ -24,18 +22,13 @@ _LARGE_LEVELS = 2  # they hold six sevenths of the features
 
 
 def speed_up(
-    model: Any,
-    cfg: Options,
-    log: Logger,
-    steps: float = math.inf,
-    frozen: Frozen | None = None,
-    optimizers: Sequence[Optimizer] = (),
+    model: Any, cfg: Options, log: Logger, steps: float = math.inf, frozen: Frozen | None = None
 ) -> None:
     """Decides `checkpointing: auto`, and compiles in place for a run of so many steps.
 
     Call this on all ranks, after copying the model for an EMA, and before DDP.
     """
-    choose_checkpointing(model, cfg, log, optimizers)
+    choose_checkpointing(model, cfg, log)
     if not (is_wanted(cfg, model, steps) and begin(cfg, log.text)):
         return
     scope.set_attribute(torch._dynamo.config, "cache_size_limit", 64)  # a graph for each shape

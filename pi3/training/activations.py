@@ -1,9 +1,7 @@
 """The memory of a step without recomputation, for `checkpointing: auto`."""
 
 import math
-from collections.abc import Sequence
 
-from torch.optim import Optimizer
 
 from common.activations import has_room, is_automatic, is_within
 from common.log import Logger
@@ -18,13 +16,11 @@ _BLOCKS = 46
 _OWN_CHOICES = ("num_dec_blk_to_checkpoint", "model.num_dec_blk_not_to_checkpoint")
 
 
-def choose_checkpointing(
-    model: Pi3, cfg: Options, log: Logger, optimizers: Sequence[Optimizer]
-) -> None:
+def choose_checkpointing(model: Pi3, cfg: Options, log: Logger) -> None:
     """With `checkpointing: auto`, turns recomputation off if the largest batch fits without."""
     if not (is_automatic(cfg) and may_keep(model, cfg)):
         return
-    if has_room(model, activation_bytes(model, cfg), log.text, optimizers):
+    if has_room(model, activation_bytes(model, cfg), log.text):
         model.blocks_kept = len(model.decoder)
 
 

@@ -4,11 +4,9 @@ The heads and the losses stay eager.
 """
 
 import math
-from collections.abc import Sequence
 from typing import Any
 
 from torch import nn
-from torch.optim import Optimizer
 
 from common.compiling import begin, is_wanted, use_dynamic_sizes
 from common.log import Logger
@@ -18,18 +16,12 @@ from ..nets import blocks, dinov2
 from .activations import choose_checkpointing
 
 
-def speed_up(
-    model: Any,
-    cfg: Options,
-    log: Logger,
-    steps: float = math.inf,
-    optimizers: Sequence[Optimizer] = (),
-) -> None:
+def speed_up(model: Any, cfg: Options, log: Logger, steps: float = math.inf) -> None:
     """Decides `checkpointing: auto`, and compiles in place for a run of so many steps.
 
     Call this on all ranks, after copying the model for an EMA, and before DDP.
     """
-    choose_checkpointing(model, cfg, log, optimizers)
+    choose_checkpointing(model, cfg, log)
     if not (is_wanted(cfg, model, steps) and begin(cfg, log.text)):
         return
     compile_blocks(model)

@@ -1,9 +1,7 @@
 """The memory of a step without recomputation, for `checkpointing: auto`."""
 
 import math
-from collections.abc import Sequence
 
-from torch.optim import Optimizer
 
 from common.activations import has_room, is_automatic, is_within
 from common.log import Logger
@@ -15,11 +13,9 @@ from ..model import FoundationStereo
 _BYTES_PER_PIXEL = 50_500
 
 
-def choose_checkpointing(
-    model: FoundationStereo, cfg: Options, log: Logger, optimizers: Sequence[Optimizer]
-) -> None:
+def choose_checkpointing(model: FoundationStereo, cfg: Options, log: Logger) -> None:
     """With `checkpointing: auto`, turns recomputation off if the largest batch fits without."""
-    if is_automatic(cfg) and has_room(model, activation_bytes(model, cfg), log.text, optimizers):
+    if is_automatic(cfg) and has_room(model, activation_bytes(model, cfg), log.text):
         model.checkpointing = False
 
 

@@ -7,14 +7,13 @@ validation and visualization run eagerly.
 """
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.func import functional_call
-from torch.optim import Optimizer
 
 from common.compiling import begin, is_wanted
 from common.log import Logger
@@ -28,18 +27,12 @@ from .activations import choose_checkpointing
 _AUTOCAST_LAYERS = (nn.Conv2d, nn.ConvTranspose2d, nn.Linear, ConvInParts)
 
 
-def speed_up(
-    model: FoundationStereo,
-    cfg: Options,
-    log: Logger,
-    steps: float = math.inf,
-    optimizers: Sequence[Optimizer] = (),
-) -> None:
+def speed_up(model: FoundationStereo, cfg: Options, log: Logger, steps: float = math.inf) -> None:
     """Decides `checkpointing: auto`, and compiles in place for a run of so many steps.
 
     Call this on all ranks, after copying the model for an EMA, and before DDP.
     """
-    choose_checkpointing(model, cfg, log, optimizers)
+    choose_checkpointing(model, cfg, log)
     if not (is_wanted(cfg, model, steps) and begin(cfg, log.text)):
         return
     any_size = len(cfg.data.image_sizes or []) != 1
