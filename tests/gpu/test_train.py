@@ -203,7 +203,7 @@ print("evaluated in", dtypes)
 )
 def test_validation_has_the_precision_of_the_training(name, tmp_path, tmp_path_factory):
     """In fp16, weights that are healthy in bf16 could overflow, and would never be the best."""
-    options = {"amp": "on", "steps": 1, "validate_every": 1, "workers": 0}
+    options = SYSTEMS[name].validate | {"amp": "on", "steps": 1, "workers": 0}
     words = SYSTEMS[name].words(tiny_data(tmp_path_factory, name), tmp_path / "run", options)
     output = run("-c", NOTING_AUTOCAST, *words, gpu="h100")
     assert "evaluated in {torch.bfloat16}" in output

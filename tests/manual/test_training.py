@@ -21,7 +21,9 @@ def shrunk(command: str) -> list[str]:
         return [*words, "--max_frames", "2", "--no_video"]
     if "lbm/train.py" not in words:
         return words
-    small = LBM.options | {"workers": 0, "save_every": 1, "data.check": "false"}
+    small = LBM.options | {"workers": 0, "save_every": 1, "data.check": "false", "val.drawn": 0}
+    if "workspace/first" in words:  # it validates, as the page shows
+        del small["val.root"]
     if "--steps" not in words:
         small["max_steps"] = 1
     if "--config" not in words:  # the published recipe, with a small network and batch

@@ -1,5 +1,7 @@
 """pi3/training/preserve.py: a fine-tuning keeps the outputs that its data cannot judge."""
 
+from unittest import mock
+
 import numpy as np
 import pytest
 import street
@@ -11,8 +13,13 @@ from pi3_scenes import small_scenes
 from pi3_walks import walk, write_sequence
 from repetitions import long_only
 from runs import ROOT, checkpoint, metrics, run, same_end, script
+from tiny_pi3 import WIDTHS
 
+from common import optim
+from common.config import Config
 from common.weights import read_weights
+from pi3.model import Pi3
+from pi3.nets.dinov2 import DINOv2
 from pi3.training import preserve
 
 pytestmark = pytest.mark.usefixtures("run_opencv_once")
@@ -125,3 +132,22 @@ def test_moved_views_and_an_added_protection_resume_exactly(command, tmp_path):
 def test_the_scale_is_distilled_on_the_pretended_gpu(command, tmp_path):
     run(*command, f"workspace={tmp_path}", "amp=bf16", "deterministic=true", gpu="h100")
     assert 0 < metrics(tmp_path)[2]["loss/preserved_scale"] < np.inf
+
+
+@pytest.mark.parametrize("is_frozen", [True, False])
+def test_a_frozen_encoder_runs_once_for_teacher_and_student(is_frozen):
+    model = Pi3(**WIDTHS).train()
+    model.encoder.requires_grad_(not is_frozen)
+    teacher = preserve.Teacher(optim.make_ema(model))
+    images = torch.rand(1, 2, 3, 28, 28)
+    expected = teacher.network(images), model(images)
+    blocks = mock.patch.object(DINOv2, "run_blocks", autospec=True, side_effect=DINOv2.run_blocks)
+    with blocks as encoder:
+        found = teacher.predict(model, images, None), model(images)
+    torch.testing.assert_close(found, expected, rtol=0, atol=0)
+    assert encoder.call_count == (1 if is_frozen else 2)
+
+
+def test_a_preserved_confidence_has_no_loss():
+    cfg = Config({"loss": {"points": 1.0, "confidence": 0.05}, "preserve": ["confidence"]})
+    assert preserve.loss_weights(cfg) == {"points": 1.0}
