@@ -20,18 +20,21 @@ from pi3_scenes import small_scenes, write_co3d, write_folder, write_scannet
 from pi3_walks import walk, write_colmap
 from PIL import Image
 from repetitions import one_of
-from runs import ROOT, generated, manual_commands, metrics, readme_commands, run, script, share_once
+from runs import ROOT, generated, manual_commands, metrics, readme_commands, run, script, section
+from runs import share_once
 from stereo_trees import forms, put
 from systems import NAMES
 from tiny_pi3 import NET, WIDTHS
 from videos import make_video
 
 from common.config import read
+from common.files.tables import read_table
 from common.images import read_image, write_image
 from lbm.readers import load_pickle
 from moge.readers import read_index
 from pi3.model import Pi3, Pi3X
 from pi3.nets.segformer import SegFormer
+from stereo.calibration import read_camera
 from stereo.codec import encode_pfm
 from stereo.readers import list_pairs, read_truth, read_views
 
@@ -66,7 +69,7 @@ SMALL["lbm"] = {
     "eval.py": "--limit 1 --memory_size 4",
     "infer.py": "--memory_size 4 --max_frames 2 --grid 2",
 }
-RESULTS["lbm"] = ["data/packed/*", "tracks/tracks.npz"]
+RESULTS["lbm"] = ["data/packed/*", "tracks/tracks.npz", "out/lbm_scores.json"]
 
 
 def lbm_inputs(place: Path, tmp_path_factory) -> None:
@@ -109,6 +112,8 @@ SMALL["stereo"] = {
 }
 RESULTS["stereo"] = ["disparity/0001.pfm", "cloud/left.ply", "data/fsd_packed/shards.json"]
 RESULTS["stereo"] += ["scores.json", "workspace/stereo_scratch/checkpoint/00000001.pt"]
+RESULTS["stereo"] += ["out/disparity/left.pfm", "out/depth/left_depth.npy", "out/depth/left.ply"]
+RESULTS["stereo"] += ["data/fsd/.index", "out/stereo_scores.json"]
 
 
 def stereo_inputs(place: Path, tmp_path_factory) -> None:
@@ -169,11 +174,12 @@ SMALL["moge"] = {
     "convert my_rgbd": "--val 1",
     "eval.py": "--limit 1",
     "--benchmark": "--width 12 --height 9",
-    "--baselines": "--pictures look --depth_unit 1",
+    "data/tiny.*--baselines": "--pictures look --depth_unit 1",
     "infer.py": "--num_tokens 12",
 }
 RESULTS["moge"] = ["geometry/a/pointcloud.ply", "geometry/panorama/distance.npy", "look/*.jpg"]
 RESULTS["moge"] += ["look/**/pointcloud.ply", "workspace/debug/checkpoint/00000001_ema.pt"]
+RESULTS["moge"] += ["out/geometry/cup/depth.npy", "out/geometry/walk/depth/*.npy", "bad.txt"]
 
 
 def moge_inputs(place: Path, tmp_path_factory) -> None:
@@ -186,6 +192,7 @@ def moge_inputs(place: Path, tmp_path_factory) -> None:
     write_wai(place / "data/wai/blendedmvs/yard", render_scene(2))
     photo = read_image(images / "val/0000/image.jpg")
     write_image(place / "photos/a.jpg", photo)
+    make_video(place / "walk.mp4", [photo, photo])
     write_image(place / "panorama.jpg", np.tile(photo, (1, 2, 1))[:, :128])
     for name, image in (("000", photo), ("001", photo[:, ::-1])):
         write_image(place / f"my_rgbd/color/{name}.jpg", image)
@@ -221,6 +228,7 @@ SMALL["pi3"] = {
 }
 RESULTS["pi3"] = ["scene/points.ply", "data/pi3_own/one", "data/pi3_own/val/two"]
 RESULTS["pi3"] += ["pictures/one_map.png", "outputs/pi3x/checkpoint/00000001.pt"]
+RESULTS["pi3"] += ["out/sequences.png", "out/scene/cameras.npz", "out/scene/colmap/sparse/0/*.bin"]
 
 
 def pi3_inputs(place: Path, tmp_path_factory) -> None:
@@ -271,6 +279,7 @@ SMALL["mvdiff"] = {
 }
 RESULTS["mvdiff"] = ["data/mvdiff_prepared/pack.json", "data/latents/*/*.npz", "scores.json"]
 RESULTS["mvdiff"] += ["views/object.glb", "views/object/normals_000_back.png"]
+RESULTS["mvdiff"] += ["out/views/object/grid.png", "out/mvdiff_scores.json"]
 # Eight photographs of a turn; there are no renderings at 135 and 225 degrees
 TURN = ("front", "front_right", "right", "back", "back", "back", "left", "front_left")
 MESH = """mtllib spot.mtl
@@ -384,3 +393,19 @@ def test_every_command_runs(name, tmp_path, tmp_path_factory, monkeypatch):
         assert read_index(converted, ".val.txt") == ["my_rgbd/001"]
         assert "constant plane" in results_in(tmp_path / "scores.json")["moge"]
         assert "mine" in results_in(tmp_path / "benchmarks.json")
+        assert "depth_scale_invariant.rel" in (tmp_path / "out/moge_scores.json").read_text()
+        log = (tmp_path / "workspace/moge_relative/log.txt").read_text()
+        assert "metric scale is not trained" in log
+
+
+def test_the_input_files_that_the_manual_shows_are_read(tmp_path):
+    def shown(title: str, start: str) -> Path:
+        text = re.search(rf"```text\n({start}.*?)```", section("evaluation", title), re.S)
+        assert text
+        (tmp_path / "shown.txt").write_text(text[1])
+        return tmp_path / "shown.txt"
+
+    camera = read_camera(shown("Predict disparity", r"\d"), size=(1280, 720))
+    assert camera == {"fx": 700, "fy": 700, "cx": 639.5, "cy": 359.5, "doffs": 0, "baseline": 0.12}
+    points = read_table(shown("Track points", "frame"), 3, ("frame", "x", "y"))
+    assert points.tolist() == [[0, 120.5, 80.5], [12, 300.5, 210.5]]
