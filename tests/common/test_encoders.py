@@ -151,7 +151,7 @@ def small_dinov3(monkeypatch):
 def test_a_run_resumes_infers_and_evaluates(
     command, small_dinov3, tmp_path, tmp_path_factory, monkeypatch
 ):
-    _, path, _, _, *typed, _workspace = command.split()
+    _, path, _, _, *typed, _, _workspace = command.split()
     name = path.split("/")[0]
     source = tmp_path / "hub"
     if "timm/" in command:

@@ -1,6 +1,7 @@
-"""The commands of docs/fine-tuning.md, with `small` for `base` and one step of training."""
+"""The commands of docs/fine-tuning.md, with `small` for all weights and one step of training."""
 
 import json
+import re
 import shutil
 from importlib import import_module
 
@@ -10,12 +11,15 @@ import pytest
 import torch
 from fine_tunings import DATA, SHORT
 from repetitions import LARGEST, one_of
-from runs import ROOT, metrics, readme_commands, script
+from runs import ROOT, checkpoint, metrics, readme_commands, script
 from systems import NAMES, tiny_data
 
+from common import config
 from common.files.images import write_png16
 from common.images import read_image, write_image
-from moge.readers import read_index, read_instance
+from moge.readers import read_index, read_instance, unit_of
+from moge.training.validation import held_out_entries
+from moge.weights import load_model
 
 pytestmark = pytest.mark.expensive
 
@@ -35,11 +39,15 @@ SMALL = {
 def follow(title: str, place, name: str = "moge", inputs: str = "my_photos") -> None:
     """Run a section's commands in a folder, for this system and with these inputs."""
     for folder in (name, "demo"):
-        (place / folder).symlink_to(ROOT / folder)
+        if not (place / folder).exists():
+            (place / folder).symlink_to(ROOT / folder)
     for command in readme_commands(ROOT / "docs/fine-tuning.md", title):
         command = command.replace("moge", name).replace("my_photos", inputs)
-        _, path, *words = command.replace(" base ", " small ").split()
-        script(path, *words, *SMALL.get(path, "").split(), cwd=place)
+        _, path, *words = re.sub(" (base|official) ", " small ", command).split()
+        small = SMALL.get(path, "").split()
+        if "--val.keep" in words:
+            small = [it for it in small if not it.startswith(("data.replay=", "val.keep="))]
+        script(path, *words, *small, cwd=place)
 
 
 def assert_trained_and_validated(workspace) -> None:
@@ -89,6 +97,47 @@ def test_the_worked_example(tmp_path):
     assert not [tag for tag in logged[1] if tag.startswith(("val/", "reference/"))]
 
 
+@pytest.fixture(scope="module")
+def shelf(tmp_path_factory):
+    """A folder with data/shelf, of three of the worked example's images."""
+    place = tmp_path_factory.mktemp("shelf")
+    words = ["convert", ROOT / "demo/shelf", "data/shelf", "--val", 1, "--stride", 5]
+    script(str(ROOT / "moge/tools/data.py"), *words, cwd=place)
+    return place
+
+
+def test_a_frozen_encoder_keeps_its_weights(shelf):
+    follow("Freeze the encoder", shelf)
+    trained = checkpoint(shelf / "out/shelf_frozen", 1)["model"]
+    start = load_model("small").state_dict()
+    assert {key.split(".")[0] for key in start if not start[key].equal(trained[key])} == {"head"}
+
+
+def test_a_lora_adapter_is_trained_saved_and_merged(shelf):
+    follow("Use LoRA", shelf)
+    assert_trained_and_validated(shelf / "out/shelf_lora")
+    merged, trained = (load_model(shelf / "out" / it) for it in ("merged.pt", "shelf_lora"))
+    torch.testing.assert_close(merged.state_dict(), trained.state_dict(), atol=1e-4, rtol=0)
+
+
+def test_replay_and_a_reference_set_from_folders(shelf, tmp_path_factory):
+    data = tiny_data(tmp_path_factory, "moge")
+    for name, part in {"original": "train", "original_held_out": "val"}.items():
+        shutil.copytree(data / part, shelf / "data" / name)
+        script(str(ROOT / "moge/tools/data.py"), "index", shelf / "data" / name)
+    follow("Keep what the model knew", shelf)
+    assert any(tag.startswith("reference/") for tag in metrics(shelf / "out/shelf_replay")[1])
+
+
+def test_depth_of_unknown_scale(shelf):
+    follow("Train moge on depth of unknown scale", shelf)
+    assert_trained_and_validated(shelf / "out/unscaled")
+    cfg = config.read(shelf / "out/unscaled/config.yaml")
+    for entry in (*cfg.data.datasets, *held_out_entries(cfg)):
+        instance = read_instance(shelf / entry["path"] / read_index(shelf / entry["path"])[0])
+        assert instance["metric"] and unit_of(instance, entry["depth_unit"]) is None
+
+
 def test_lidar(tmp_path):
     road = np.zeros((120, 160), np.uint16)
     rows, columns = np.mgrid[70:120:4, 0:160:3]
@@ -98,7 +147,7 @@ def test_lidar(tmp_path):
     for name in ("cup", "room"):
         write_image(tmp_path / f"my_lidar/color/{name}.jpg", demo_image(f"{name}.jpg"))
         write_png16(tmp_path / f"my_lidar/depth/{name}.png", road)
-    follow("From lidar", tmp_path)
+    follow("Train moge on lidar", tmp_path)
     assert_trained_and_validated(tmp_path / "out/lidar")
 
 
@@ -111,7 +160,7 @@ def test_a_teachers_labels_train_a_student(name, tmp_path):
         top = 4 * file.endswith("b.png")  # a copy of the training pair would be refused
         write_image(tmp_path / file, demo_image(source)[top:])
     inputs = {"lbm": "my_video", "stereo": "my_left my_right", "moge": "my_photos"}[name]
-    follow("Distillation from a teacher's predictions", tmp_path, name, inputs)
+    follow("Train on another network's predictions", tmp_path, name, inputs)
     assert_trained_and_validated(tmp_path / "out/taught")
     if name == "moge":  # the same depth and camera, but for the scale
         label = read_instance(tmp_path / "data/taught" / read_index(tmp_path / "data/taught")[0])

@@ -14,7 +14,7 @@ from pi3.layouts.folder import RGBDFolder, from_opencv
 from pi3.readers import open_reader
 
 pytestmark = pytest.mark.usefixtures("run_opencv_once")
-PAGE = section("fine-tuning", "pi3 with poses and no depth")
+PAGE = section("fine-tuning", "Train pi3 on poses without depth")
 FLIGHT = ("--scenes", "1", "--val_scenes", "0", "--frames", "8", "--size", "180x240")
 SHORT = """init=small max_steps=1 workers=0 batch_size=4 data.replay=0 val.keep=off val.image_num=2
     data.image_num_range=[2,2] val.samples.folder=2 data.resolution=[56,42]

@@ -4,6 +4,7 @@ parameter gets a gradient. See option_trials.py for the method.
 
 import json
 import re
+import shlex
 import shutil
 from fnmatch import fnmatchcase
 
@@ -97,7 +98,7 @@ def test_the_manuals_ablations_act(name, kind, bench):
     words = BASELINES.get(f"{name}-manual-{kind}", BASELINES[f"{name}-manual"])
     assert trials
     for trial in trials:
-        found = bench.verdicts(words, trial)
+        found = bench.verdicts(words, "=".join(shlex.split(trial)).removeprefix("--"))
         assert {verdict for verdict, _ in found.values()} == {"acts"}, found
 
 
