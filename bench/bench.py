@@ -1,13 +1,13 @@
 """Benchmark the largest training step of the published recipes: time, memory and kernels.
 
 python bench/bench.py                            all of them
-python bench/bench.py lbm data.frames=8 stereo   selected ones; train.py options follow a name
+python bench/bench.py lbm data.frames=8 stereo   some of them, each with its options as name=value
 python bench/bench.py pi3-lowres --ranks 8       as one of eight processes
 python bench/bench.py moge-v2 --lines            the lines of code that launch the most kernels
 
-On a GPU the step is timed, as train.py runs it. Without one it runs on a simulated H100 (see
-imagined_gpu.py), which counts the memory, kernels and host syncs of a step without `compile`, but
-gives no time. Multi-process runs are always simulated.
+On a GPU, the step is timed as train.py runs it. Without a GPU, it runs on a simulated H100, without
+`compile`. That gives an estimate of the memory and the numbers of kernels and host syncs, but no
+time. With --ranks above 1, the step is always simulated.
 """
 
 import json
@@ -37,8 +37,8 @@ _CUDNN_FIRST += [SDPBackend.EFFICIENT_ATTENTION, SDPBackend.MATH]
 def imagine(
     system: str, cfg: Config, ranks: int = 1, lines: Counter | None = None
 ) -> tuple[Probe, Trained]:
-    """What an eager step needs on an imagined GPU, in the first of `ranks` processes, and what
-    trains. lines: see Probe.
+    """What an eager step needs on a simulated GPU, in the first of `ranks` processes. Also returns
+    the model and optimizer that the step trains. lines: see Probe.
     """
     with imagined_ranks(ranks), imagined():
         step, state, _ = configured_step(system, cfg, "cuda", to_gpu)
@@ -70,7 +70,7 @@ def _probe_step(step, state: Trained, probe: Probe) -> Probe:
 def _count(
     system: str, cfg: Config, ranks: int, by_line: bool
 ) -> tuple[dict[str, float], dict[str, int]]:
-    """The figures of a step on the imagined GPU, and its waits."""
+    """The figures of a step on the simulated GPU, and the lines at which it waits for the GPU."""
     lines = Counter() if by_line else None
     probe, _ = imagine(system, cfg, ranks, lines)
     for line, launches in lines.most_common(40) if lines else []:
@@ -80,7 +80,7 @@ def _count(
 
 
 def measure(system: str, cfg: Config, cudnn_attention: bool = False) -> dict[str, float]:
-    """Seconds of a step on the GPU, and its peak memory, with all that train.py sets for speed."""
+    """Seconds of a step on the GPU, and its peak memory, with train.py's settings for speed."""
     step, _ = step_on_gpu(system, cfg, torch.device("cuda"))
     with sdpa_kernel(_CUDNN_FIRST, set_priority=True) if cudnn_attention else nullcontext():
         figures = time_runs(step, warm_ups=3)
