@@ -1,10 +1,10 @@
 # Fine-tuning on your own rectified pairs: see docs/fine-tuning.md.
 # For the commands, from data preparation to export, see "Fine-tune" in stereo/README.md.
 # A data set class of your own: --data my_data.py:Train --val my_data.py:HeldOut
-# `--init small` and `--init base` need no GPU
+# To try it without a GPU, start from an included model: --init small or --init base
 data:
   datasets:
-    - {name: own, path: data/own/train}  # add a codec, such as div:4, if `check` suggests one
+    - {name: own, path: data/own/train}  # if `tools/data.py check` suggests a disparity encoding, add it here, as in codec: div:4
   image_sizes: [[640, 320]]
   image_augmentation: [disparity_stretching, jittering, eraser, misalignment]
 val:
@@ -27,10 +27,10 @@ log_every: 20
 save_every: 500
 validate_every: 100
 vis_every: 0
-with_lora: {lr: 2.0e-4}                  # overrides for `--lora`, whose factors start at 0
-small: &small                            # overrides for `--init small`, which needs no GPU
+with_lora: {lr: 2.0e-4}                  # values that apply only with --lora. LoRA adapters start at zero, and need a higher learning rate
+small: &small                            # values that apply only with `--init small`, or with weights trained from it; needs no GPU
   data: {image_sizes: [[128, 96]], image_augmentation: [jittering, flipping], jitter: mild, replay: 0.5}
-  val: {iters: 1}                        # further iterations of the included models correct nothing
+  val: {iters: 1}                        # the included models gain nothing from more GRU iterations
   train_iters: 1
   optimizer:
     type: AdamW
@@ -44,7 +44,8 @@ small: &small                            # overrides for `--init small`, which n
   workers: 1
   save_every: 100
   validate_every: 50
-base:                                    # overrides for `--init base`: wide crops, so that most matches lie inside them
+base:                                    # values that apply only with `--init base`, or with weights trained from it. The crops are wide,
+                                         # so that most matches lie inside them
   <<: *small
   data: {image_sizes: [[320, 64]], image_augmentation: [jittering, flipping], jitter: mild, replay: 0.2}
   batch_size: 1
