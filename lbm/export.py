@@ -168,9 +168,9 @@ def main() -> None:
     add("--checkpoint", required=True, help=NAMES)
     add("--out", required=True, type=Path, help="output file, *.onnx")
     positive = config.number(int, 1)
-    words = f"memory length in frames; default: from the checkpoint, or {MEMORY}"
+    words = f"past frames that each point remembers; default: from the checkpoint, or {MEMORY}"
     add("--memory_size", type=positive, help=words)
-    add("--vis_threshold", type=config.number(float, 0, 1), help="visibility probability threshold")
+    add("--vis_threshold", type=config.number(float, 0, 1), help="minimum visibility probability")
     args = parser.parse_args()
     check_out(args.out, file_of(args.checkpoint))
     model = load_model(args.checkpoint, msda="torch")
