@@ -168,8 +168,8 @@ def check_encoder(model: Any, cfg: Options) -> None:
     if cfg.freeze_encoder:
         raise ValueError("freeze_encoder leaves lora nothing to adapt: set only one of them")
     if cfg.checkpointing == "features" and model.version != "v1":
-        remedy = "set checkpointing=false, or freeze_encoder=true without lora"
-        raise ValueError(f"checkpointing=features needs a frozen encoder: {remedy}")
+        remedy = "pass --checkpointing false, or --freeze_encoder without --lora"
+        raise ValueError(f"--checkpointing features needs a frozen encoder: {remedy}")
 
 
 def idle_options(cfg: Options, model: Any, sets: RunData) -> Iterator[Idle]:

@@ -153,7 +153,7 @@ def open_cache(root: str | Path, cfg, frozen: Frozen) -> Cache:
 def cache_settings(cfg, frozen: Frozen, order: Callable = sorted) -> dict:
     """What entries depend on beside the pictures. ValueError for random crops and backgrounds."""
     if cfg.data.augment or "random" in (cfg.data.crop, cfg.data.background):
-        remedy = "set data.augment=false, and use a fixed data.crop and data.background"
+        remedy = "pass --data.augment false, and use a fixed data.crop and data.background"
         raise ValueError(f"a cache stores one version of each object: {remedy}")
     parts = (frozen.vae.encoder, frozen.vae.quant_conv, frozen.image_encoder)
     keys = ("resolution", "condition_view", "crop", "clean_normals", "clip_resize")

@@ -102,7 +102,7 @@ def _fit_to_colours(cfg: Options, warn: Callable[[str], None]) -> None:
             cfg.model[key] = False
     if _CROSS_DOMAIN not in cfg.init_allow:
         cfg.init_allow = [*cfg.init_allow, _CROSS_DOMAIN]
-    result = "training colours only (data.pred_type=color), without cross-domain attention"
+    result = "training colours only (--data.pred_type color), without cross-domain attention"
     warn(f"WARNING: {cfg.data.root} has no normals: {result}")
 
 

@@ -44,7 +44,7 @@ _OVER_DISPARITIES = (
     " commit b5de537 (25 June 2025) attends over heads and gives different results. Use that commit"
     " (it needs flash_attn and lacks the July 2025 changes to the ONNX export), or swap axes 1 and"
     " 2 of the queries, keys, values and output in its disparity transformer's attention, or train"
-    " with model.legacy_head_attention=true"
+    " with --model.legacy_head_attention true"
 )
 _SYSTEM = publish.System(
     "stereo", "FoundationStereo", "disparity from a stereo pair", "depth-estimation", PAGE, MEASURES

@@ -177,9 +177,9 @@ def test_all_that_is_missing_is_named_at_once(make, tmp_path):
     words = ["data.weights.scannet=1", "data.weights.co3d=1", "data.weights.folder=1"]
     words += ["init=ckpts/Pi3/model.safetensors", "model.train_conf=true", "sky.ckpt=ckpts/sky.pth"]
     error = script(*make(tmp_path, *words), code=2)
-    for named in ("ckpts/Pi3/model.safetensors", "init=yyfz233/Pi3", "SegFormer"):
+    for named in ("ckpts/Pi3/model.safetensors", "--init yyfz233/Pi3", "SegFormer"):
         assert named in error
-    assert "data.scannet.root, data.co3d.root, data.folder.root" in error
+    assert "--data.scannet.root FOLDER --data.co3d.root FOLDER --data.folder.root FOLDER" in error
 
 
 @pytest.mark.expensive

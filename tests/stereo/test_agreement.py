@@ -75,7 +75,7 @@ def test_each_mistake_in_a_pair_is_named(deep, tmp_path, mistake):
     assert call(tools.main, "check", tmp_path, "--out", tmp_path / "sheet.png") == 1
     source = open_set(tmp_path)[0]
     if mistake in PROVEN:
-        with pytest.raises(ValueError, match=rf"disp0.pfm: .*{what}.*data.check=false"):
+        with pytest.raises(ValueError, match=rf"disp0.pfm: .*{what}.*--data.check false"):
             source.check()
     else:
         assert re.search(rf"WARNING: .*disp0.pfm: .*{what}", source.check())

@@ -266,7 +266,7 @@ def test_pi3_names_the_option_that_trains_on_tiles(tmp_path):
     assert call(pi3_tool.main, "convert", source, out, "--camera_size", 128, 96) == 0
     assert call(pi3_tool.main, "check", out, "--out", tmp_path / "check.png") == 0
     key = 0, 2, 56, 42
-    with pytest.raises(ValueError, match=r"data\.whole_frame=true"):
+    with pytest.raises(ValueError, match=r"--data\.whole_frame true"):
         Mixture(out).read(key)
     assert Mixture(out, whole_frame=True).read(key)["depth"].any()
 
