@@ -215,7 +215,7 @@ def refuse_adapted(cfg: Options, switch: str, keys: Sequence[str], meant: Sequen
             is_own = value not in (None, find(cfg.defaults, key), *meant)
             if is_own and value == find(cfg, key) and _is_among(key, keys):
                 fault = f"{option.file} sets {key}, which its {switch} would override"
-                remedy = f"set that to false, or pass {switch}=true to keep only the pixel count"
+                remedy = f"set that to false, or pass --{switch} true to keep only the pixel count"
                 raise ValueError(f"{fault}: {remedy}")
 
 
@@ -287,11 +287,11 @@ def _is_among(key: str, patterns: Sequence[str]) -> bool:
 
 SHARED_HELP = """\
 Options of all five trainers:
-  --config FILE         config file, such as configs/own.yaml; later files override earlier ones
+  --config FILE         a recipe, such as configs/own.yaml; later files override earlier ones
   --init WEIGHTS        initial weights: small or base (included), official (not in stereo),
-                        owner/name on Hugging Face, a file, or a run folder
-  --data PATH           training data: the output of `tools/data.py convert`, or FILE.py:NAME
-  --val PATH            validation data; default: the held-out part of --data
+                        owner/name on Hugging Face, a file, or another run's workspace
+  --data PATH           training data: what `tools/data.py convert` wrote, or a class FILE.py:NAME
+  --val PATH            validation data, or null for none; default: the held-out part of --data
   --val.select_by NAME  the validation score that selects the best weights
   --steps N             total optimizer steps; --max_steps stops early without changing the schedule
   --batch_size N        samples per GPU (pi3: images)
@@ -302,7 +302,7 @@ Options of all five trainers:
   --weight_decay X      weight decay
   --lora RANK           fine-tune with LoRA
   --overfit             repeat the first step's batches, to check that the loss falls
-  --workspace OUT       run folder; rerun the same command to resume"""
+  --workspace OUT       the folder that the run writes; rerun the same command to resume"""
 
 
 def suggestion(key: str, names: Mapping[str, str]) -> str:
@@ -405,7 +405,7 @@ def _print_help(words: Sequence[str], doc: str, schema: Schema) -> None:
     if {("--help", "all"), ("-h", "all")}.isdisjoint(pairwise(words)):
         print("\n`--help all` also lists every other option, with its default.")
         return
-    print("\nOptions (--key value, --key=value or key=value; section.key where nested):\n")
+    print("\nAll options and their defaults. Set one as --name value, or in a --config file:\n")
     print(schema.defaults.read_text(encoding="utf-8"))
 
 
@@ -567,7 +567,7 @@ def _take(cfg: Options, name: str, value: Any, file: Path | None, aliases: _Alia
         known = {it: _key_of(it, aliases) for it in aliases if isinstance(aliases[it], str)}
         known |= _SHORT | {other: other for other in flatten(cfg.defaults)}
         hint = suggestion(key, known) or "this trainer has no such option."
-        raise ValueError(f"unknown key '{key}': {hint} `--help all` lists every key") from None
+        raise ValueError(f"unknown key '{key}': {hint} `--help all` lists all options") from None
 
 
 def _check(cfg: Options) -> None:
@@ -613,7 +613,7 @@ def _split(
         name, equals, text = word.removeprefix("--").partition("=")
         key = _key_of(name.replace("-", "_"), aliases)
         if not equals and not word.startswith("--"):
-            raise ValueError(f"unexpected argument '{word}': write --key value or key=value")
+            raise ValueError(f"unexpected argument '{word}': write --name value, or --config FILE")
         if not equals:
             default = find(defaults, key)
             if default is MISSING and key.startswith("no_"):

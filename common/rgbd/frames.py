@@ -43,6 +43,7 @@ class Reader:
     sky_depth = np.inf  # what stands for the sky, where it is stored as depth
     z_far: float | None = None  # metres; depth from there on is not used
     sought = ""  # what a data set must have, in words
+    remedy = ""  # for a data set without that
     image_folder = "images"  # within a sequence
     fewest = 0  # sequences with fewer usable frames do not count
     empty: frozenset[Path] = frozenset()  # sequences of which every frame was skipped
@@ -77,7 +78,7 @@ class Reader:
         """A line for each sequence; and what to watch: folders above, and these parts of each."""
         folders = distinct_folders(self.root, folders)
         if not folders:
-            raise FileNotFoundError(f"{self.root}: no {self.sought} found")
+            raise FileNotFoundError(f"{self.root}: no {self.sought} found{self.remedy}")
         watched = [self.root, *(folder.parent for folder in folders if folder != self.root)]
         lines = []
         inner = InScenes()

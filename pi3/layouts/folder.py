@@ -86,10 +86,8 @@ class RGBDFolder(sampling.Reader):
     is kept, with poses as its only labels.
     """
 
-    sought = (
-        "sequence with color/, depth/, pose/ and intrinsics.txt (create one with python "
-        "pi3/tools/data.py convert)"
-    )
+    sought = "sequence with color/, depth/, pose/ and intrinsics.txt"
+    remedy = ": correct the path, or run python pi3/tools/data.py convert SOURCE OUT"
     choose = staticmethod(sampling.video_frames)
     is_own = True
     settable = FOLDER_OPTIONS

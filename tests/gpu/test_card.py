@@ -152,7 +152,7 @@ def test_deterministic_names_an_operation_that_cannot_be():
     with pytest.raises(RuntimeError) as raised:
         out.sum().backward()
     line = message_for(raised.value)
-    assert "grid_sampler_2d_backward" in line and "deterministic=false" in line
+    assert "grid_sampler_2d_backward" in line and "--deterministic false" in line
 
 
 @pytest.mark.parametrize("offset, antialias", [(0.1, False), (0.0, True)])

@@ -21,7 +21,7 @@ def test_without_a_compiler_compile_true_is_an_error(name, tmp_path, tmp_path_fa
     words = SYSTEMS[name].words(tiny_data(tmp_path_factory, name), tmp_path / "run", options)
     empty = {"PATH": str(tmp_path / "none"), "TORCHINDUCTOR_CACHE_DIR": str(tmp_path / "cache")}
     output = run(*words, timeout=800, code=None, **empty)
-    assert "C++ compiler" in output and "pass compile=false" in output
+    assert "C++ compiler" in output and "pass --compile false" in output
     assert "saved at step" not in output
 
 
