@@ -6,8 +6,9 @@ import pytest
 import torch
 from runs import difference
 from torch import nn
+from torch.optim import lr_scheduler
 
-from common import optim
+from common import optim, scope
 from common.optim import ema_decay, load_state_dicts, make_ema, update_ema
 
 
@@ -51,6 +52,56 @@ def test_resumed_moments_are_copies():
     for value in moments.values():
         value.zero_()
     assert not difference(dict(optimizer.state[layer.bias]), expected)
+
+
+# ------------------------------------------------------------------------------ own schedulers
+
+KINDS = {
+    "exponential": lambda it: lr_scheduler.ExponentialLR(it, 0.5),
+    "plateau": lambda it: lr_scheduler.ReduceLROnPlateau(it, factor=0.5, patience=0),
+    "one cycle": lambda it: lr_scheduler.OneCycleLR(it, it.defaults["lr"], total_steps=10),
+}
+
+
+def resumed(kind: str, changes: list[str], **options) -> tuple[dict, dict]:
+    """A group after two steps, and after a resume whose changed options give it `options`."""
+    model = nn.Linear(2, 2)
+    old = torch.optim.AdamW(model.parameters(), 0.1)
+    scheduler = KINDS[kind](old)
+    for _ in range(2):
+        assert optim.scheduled_groups([old]) == []
+        old.step()
+        scheduler.step(*[1.0] * (kind == "plateau"))
+    new = torch.optim.AdamW(model.parameters(), **{"lr": 0.1} | options)
+    scheduler = KINDS[kind](new)
+    with scope.running(scope.Command(print, changes=changes)):
+        load_state_dicts(model, [new], optim.state_dicts(model, [old]))
+    return old.param_groups[0], new.param_groups[0]
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_scheduler_goes_on_at_its_rate_while_other_options_act(kind):
+    old, new = resumed(kind, ["weight_decay", "grad_clip"], weight_decay=0.37)
+    assert new["lr"] == old["lr"] != old["initial_lr"] and new["betas"] == old["betas"]
+    assert new["weight_decay"] == 0.37
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_rate_or_schedule_that_a_scheduler_would_override_is_refused(kind):
+    for key in ("lr", "optimizer.params.1.lr", "lr_scheduler.params.lr_lambda", "warmup_steps"):
+        with pytest.raises(ValueError, match=f"{key} .*scheduler"):
+            resumed(kind, [key])
+    with pytest.raises(ValueError, match=r"rate .*scheduler"):  # as by scale_lr, or in train.py
+        resumed(kind, [], lr=0.01)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_new_betas_act_unless_the_scheduler_cycles_them(kind):
+    if kind == "one cycle":
+        with pytest.raises(ValueError, match="betas"):
+            resumed(kind, ["betas"], betas=(0.5, 0.7))
+    else:
+        assert resumed(kind, ["betas"], betas=(0.5, 0.7))[1]["betas"] == (0.5, 0.7)
 
 
 # ------------------------------------------------------------------------------ the average

@@ -1,5 +1,7 @@
 """Weights from a user's own loop open as those of a run do."""
 
+from copy import deepcopy
+from functools import partial
 from importlib import import_module
 
 import pytest
@@ -53,15 +55,85 @@ def test_a_training_starts_from_a_saved_model(name, tmp_path, tmp_path_factory):
     assert "saved at step 1" in script(f"{name}/train.py", *words, "--workspace", tmp_path / "run")
 
 
-def test_a_model_that_was_not_loaded_is_refused(tmp_path):
+def assert_loads(name: str, path, state: dict) -> None:
+    loaded = import_module(f"{name}.weights").load_model(path)
+    assert not difference(network_of(loaded).state_dict(), state)
+
+
+@pytest.mark.expensive
+@pytest.mark.parametrize("name", one_of(NAMES, "moge", "pi3", "lbm", "mvdiff", long=["stereo"]))
+def test_any_file_name_works(name, tmp_path):
+    """Each file has other weights, so that none can stand in for another."""
+    model = changed(name)
+    states = {}
+    for file in ("latest.pt", "100.pt", "mine.pth", "mine", "latest.pt"):
+        next(network_of(model).parameters()).data += 0.01
+        import_module(f"{name}.weights").save_model(model, tmp_path / "new" / file)
+        states[file] = deepcopy(network_of(model).state_dict())
+    assert {path.name for path in (tmp_path / "new").iterdir()} == states.keys()
+    for file, state in states.items():
+        assert_loads(name, tmp_path / "new" / file, state)
+
+
+@pytest.mark.expensive
+@pytest.mark.parametrize("name", NAMES)
+def test_compiled_and_wrapped_parts_keep_their_names(name, tmp_path):
+    network = network_of(changed(name))
+    state = deepcopy(network.state_dict())
+    first, *_, last = (key for key, part in network.named_children() if part.state_dict())
+    setattr(network, first, torch.compile(getattr(network, first), backend="eager"))
+    setattr(network, last, torch.nn.DataParallel(getattr(network, last)))
+    compiled = torch.compile(network, backend="eager")
+    import_module(f"{name}.weights").save_model(compiled, tmp_path / "mine.pt")
+    assert_loads(name, tmp_path / "mine.pt", state)
+
+
+@pytest.mark.expensive
+@pytest.mark.parametrize("name", NAMES)
+def test_an_attached_head_is_refused_and_no_weights_are_lost(name, tmp_path):
+    save = partial(import_module(f"{name}.weights").save_model, path=tmp_path / "mine.pt")
+    network = network_of(changed(name))
+    random_state = torch.get_rng_state()
+    save(network)
+    assert torch.equal(torch.get_rng_state(), random_state)
+    before = deepcopy(network.state_dict())
+    network.my_head = torch.nn.Linear(2, 1)
+    next(network.parameters()).data += 0.01
+    with pytest.raises(ValueError, match=r"my_head.*model\.py.*mine\.pt\.refused"):
+        save(network)
+    assert not difference(torch.load(tmp_path / "mine.pt.refused"), network.state_dict())
+    assert_loads(name, tmp_path / "mine.pt", before)
+    assert len(list(tmp_path.iterdir())) == 2
+
+
+@pytest.mark.expensive
+@pytest.mark.parametrize("name, is_kept", [("lbm", False), ("stereo", False), ("pi3", True)])
+def test_refine_is_inherited_as_in_a_training(name, is_kept, tmp_path):
+    weights = import_module(f"{name}.weights")
+    model = weights.load_model("small")
+    model.inference_settings |= {"refine": True}  # as in `base`
+    weights.save_model(model, tmp_path / "mine.pt")
+    expected = {key: it for key, it in model.inference_settings.items() if key != "refine"}
+    saved = weights.load_model(tmp_path / "mine.pt").inference_settings
+    assert bool(saved.get("refine")) == is_kept and saved.items() >= expected.items()
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_a_model_that_was_not_loaded_is_refused(name, tmp_path):
+    model = torch.nn.Linear(1, 1)
     with pytest.raises(ValueError, match="from load_model"):
-        import_module("lbm.weights").save_model(torch.nn.Linear(1, 1), tmp_path / "mine.pt")
+        import_module(f"{name}.weights").save_model(model, tmp_path / "mine.pt")
+    assert not difference(torch.load(tmp_path / "mine.pt.refused"), model.state_dict())
 
 
-def test_a_runs_checkpoint_is_not_replaced(tmp_path):
-    (tmp_path / "latest.pt").touch()
+@pytest.mark.parametrize("is_damaged", [False, True])
+def test_a_runs_checkpoint_is_not_replaced(is_damaged, tmp_path):
+    (tmp_path / "latest.pt").touch() if is_damaged else torch.save(
+        {"step": 3}, tmp_path / "latest.pt"
+    )
     with pytest.raises(ValueError, match="a run's checkpoints"):
         import_module("lbm.weights").save_model(changed("lbm"), tmp_path / "best.pt")
+    assert {path.name for path in tmp_path.iterdir()} == {"latest.pt", "best.pt.refused"}
 
 
 @pytest.mark.parametrize("name, file", [("lbm", "a.pt"), ("mvdiff", "a")])

@@ -99,6 +99,19 @@ def test_the_few_levels_of_a_lossy_mask_are_no_parts(tmp_path):
     assert (masks.read_mask(tmp_path / "mask.jpg", DISC.shape) == DISC).all()
 
 
+@pytest.mark.parametrize("quality", [75, 90, 95, 98])
+def test_a_mask_that_was_once_a_jpeg_has_no_ringing(quality, tmp_path):
+    Image.fromarray(DISC).save(tmp_path / "mask.jpg", quality=quality)
+    Image.open(tmp_path / "mask.jpg").save(tmp_path / "mask.png")
+    assert (masks.read_mask(tmp_path / "mask.png", DISC.shape) == DISC).all()
+
+
+@pytest.mark.parametrize("numbers", [(1, 2, 255), (1, 128, 255), (85, 254, 255)])
+def test_parts_beside_a_white_one_are_no_ringing(numbers, tmp_path):
+    write_image(tmp_path / "mask.png", np.uint8([0, *numbers])[PARTS])
+    assert (masks.read_mask(tmp_path / "mask.png", DISC.shape) == DISC).all()
+
+
 @pytest.mark.parametrize("mask", [DISC, PARTS], ids=["plain", "parts"])
 def test_turntable_photographs_are_cut_out_by_their_masks(mask, tmp_path, capsys):
     for i in range(8):

@@ -3,14 +3,17 @@
 import json
 import shlex
 import shutil
+from unittest import mock
 
+import numpy as np
 import pytest
 from pi3_walks import walk, write_sequence
-from runs import ROOT, metrics, script
+from runs import ROOT, call, metrics, script
+from short_runs import Started
 from tiny_pi3 import NET
 
 from pi3.options import complete, parse
-from pi3.train import network_of_run
+from pi3.train import main, network_of_run
 
 SHORT = "steps=1 workers=0 batch_size=2 data.image_num_range=[2,2] data.resolution=[42,28]".split()
 SHORT += ["val.image_num=2", "data.check=false", "vis_every=0"]
@@ -141,3 +144,31 @@ def test_the_printed_command_gives_the_table_in_the_units_of_the_run(home, tmp_p
     table = json.loads((tmp_path / "scores.json").read_text())["table"]
     for name in ("point_error", "abs_rel", "auc@30"):
         assert table[name] == pytest.approx(progress["scores"][str(progress["best"])]["own"][name])
+
+
+@pytest.mark.expensive
+@pytest.mark.parametrize(
+    "recipe, per_metre, words, is_refused",
+    [
+        ("tiny_x", 1000, [], True),
+        ("tiny_x", 1000, ["data.folder.depth_scale=1000"], False),
+        ("tiny_x", 1, [], False),
+        ("tiny", 1000, [], False),  # Pi3 has no scale
+    ],
+)
+def test_pi3x_checks_the_unit_of_depth(recipe, per_metre, words, is_refused, tmp_path, monkeypatch):
+    frames = walk(8)[:3]
+    folder = write_sequence(tmp_path / "train/one", frames)
+    for file, (_, depth, _) in zip(sorted(folder.glob("depth/*")), frames, strict=True):
+        file.unlink()
+        np.save(file.with_suffix(".npy"), np.float32(depth * per_metre))
+    monkeypatch.setattr("pi3.agreement.check", mock.Mock(side_effect=Started))  # the next check
+    words = ["--config", ROOT / f"pi3/configs/{recipe}.yaml", *words, "data.weights.tartanair=0"]
+    words += ["data.weights.folder=1", f"data={folder.parent}", "val=null"]
+    refusal = pytest.raises(ValueError, match=r"--data\.folder\.depth_scale")
+    with refusal if is_refused else pytest.raises(Started):
+        call(main, *words, f"workspace={tmp_path}/run")
+
+
+def test_train_takes_the_option_that_the_readers_messages_name():
+    assert parse(["--depth_scale", "256"]).data.folder.depth_scale == 256

@@ -2,16 +2,21 @@
 and a loop that skips batches or leaves early still saves.
 """
 
+import inspect
+import math
+from copy import deepcopy
 from importlib import import_module
 
 import pytest
+import torch
 from edits import Edited, each, only
 from repetitions import long_only
 from runs import call, difference, log_of, metrics
-from short_runs import NARROW
+from short_runs import NARROW, Started
 from short_runs import tiny as tiny
 from systems import NAMES
 from torch import nn
+from trivial_runs import files_in
 
 from common import checkpoint
 
@@ -113,6 +118,37 @@ def test_a_loss_of_the_head_that_is_not_finite_skips_both_optimizers(trainer):
     assert all(value.isfinite().all() for value in last["head"].values())
 
 
+@pytest.mark.parametrize("name", NAMES)
+def test_the_gradient_of_a_second_network_is_clipped_or_skips_the_step(name, tiny, monkeypatch):
+    """Only that network's gradient is large, and then infinite: the loss stays finite."""
+    trainer = import_module(f"{name}.train")
+    step, signature = trainer.train_step, inspect.signature(trainer.train_step)
+    second = nn.Parameter(torch.zeros(2))
+    optimizer = torch.optim.SGD([second], 1.0)
+    torch.optim.lr_scheduler.ConstantLR(optimizer, 1.0)  # so that the loop leaves its rate alone
+    seen = []
+
+    def with_second(*arguments):
+        named = signature.bind(*arguments).arguments
+        gradient = torch.tensor([3e9, math.inf if len(seen) == 1 else 4e9])
+        monkeypatch.setattr(optimizer, "zero_grad", lambda: setattr(second, "grad", gradient))
+        out = step(**named | {"optimizers": [*named["optimizers"], optimizer]})
+        seen.append((second.tolist(), deepcopy(named["optimizers"][0].state_dict()["state"])))
+        if len(seen) == 3:
+            raise Started
+        return out
+
+    monkeypatch.setattr(trainer, "train_step", with_second)
+    with pytest.raises(Started):
+        call(
+            trainer.main, *tiny.words(name, {"max_steps": 3, "save_every": 9, "grad_clip": 0.5})[1:]
+        )
+    (first, moments), (skipped, same_moments), (last, new_moments) = seen
+    assert first == skipped == pytest.approx([-0.3, -0.4], rel=1e-3)
+    assert last == pytest.approx([-0.6, -0.8], rel=1e-3)
+    assert not difference(moments, same_moments) and difference(moments, new_moments)
+
+
 # ------------------------------------------------------------------------------ own parts
 
 
@@ -130,6 +166,15 @@ def test_a_head_without_a_loss_is_named_unless_it_is_frozen(name, tiny, monkeypa
     assert call(trainer.main, *tiny.words(name)[1:]) == 0
     (warning,) = [line for line in log_of(tiny.workspace).splitlines() if "no gradient" in line]
     assert " spare_head:" in warning and ", spare_head" not in warning  # and no other module
+
+
+@only("lbm")
+def test_an_unused_layer_under_torchrun_ends_in_one_line(trainer):
+    trainer.after("model = build_model(", "model.spare_head = nn.Linear(1, 1)")
+    output = trainer.run("run", {"max_steps": 3}, ranks=2, code=None)
+    assert "spare_head" in output and "Expected to have finished" not in output
+    errors = [line for line in output.splitlines() if "error: " in line]
+    assert errors and all("find_unused_parameters" in line for line in errors)
 
 
 OWN_LOADER = """
@@ -162,6 +207,33 @@ def test_an_own_loader_and_scheduler_log_draw_and_resume(trainer):
         assert group["lr"] == group["initial_lr"] / 8
     assert metrics(trainer.project / "resumed")[3]["loss/loss"] > 0
     assert any(trainer.project.glob("resumed/vis/step_00000003/**/*.*"))
+
+
+SCHEDULED = {  # a rate, and a schedule
+    "lbm": [{"lr": 1e-5}, {"backbone_lr": 0.5}],
+    "stereo": [{"lr": 1e-5}, {"lr_scheduler.params.lr_lambda": "1/(1+epoch)"}],
+    "moge": [{"lr": 1e-5}, {"lr_scheduler.params.lr_lambda": "1/(1+epoch)"}],
+    "pi3": [{"encoder_lr": 1e-5}, {"cycle_momentum": False}],
+    "mvdiff": [{"lr": 1e-5}, {"lr_scheduler": "linear"}, {"warmup_steps": 7}],
+}
+
+
+@each("moge", repeated=())
+def test_a_resume_refuses_what_an_own_scheduler_would_override(name, tiny, monkeypatch):
+    trainer = import_module(f"{name}.train")
+
+    def with_scheduler(*arguments, build=trainer.build_optimizer):
+        return torch.optim.lr_scheduler.ExponentialLR(build(*arguments), 0.5).optimizer
+
+    monkeypatch.setattr(trainer, "build_optimizer", with_scheduler)
+    train = lambda *options: call(trainer.main, *tiny.words(name, *options)[1:])
+    assert train() == 0
+    before = files_in(tiny.workspace)
+    for change in SCHEDULED[name]:
+        with pytest.raises(ValueError, match="PyTorch scheduler"):
+            train({"max_steps": 2}, change)
+        assert files_in(tiny.workspace) == before
+    assert train({"max_steps": 2, "grad_clip": 0.37}) == 0 and 2 in metrics(tiny.workspace)
 
 
 # ------------------------------------------------------------------------------ skipped batches
