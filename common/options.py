@@ -442,7 +442,7 @@ def _follow_run(file: Path, tree: Config) -> None:
         tree.workspace = str(file.parent)
     elif file.name == "config.yaml" and log.is_file():  # it has ended before its first save
         lines = log.read_text(encoding="utf-8", errors="replace").splitlines()
-        if f"workspace: {named}" in lines:
+        if any(line.endswith(f" workspace: {named}") for line in lines):  # after the time
             tree.workspace = str(file.parent)
 
 

@@ -6,6 +6,7 @@ Beside its originals, a copy is read only while those are as NAME/.prepared.json
 
 import os
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import count, takewhile
 from pathlib import Path
 
 from common.files import storage
@@ -16,7 +17,6 @@ from common.overlap import Image, load_ids
 
 ARRAYS = ("frames.npy", "frames.jpg.npz")  # the prepared frames: lossless, and as JPEGs
 MADE_FROM = ".prepared.json"
-MIDDLE = "/middle"  # after a clip's name: the key of its middle frame's ID
 
 
 def original_tracks(folder: Path) -> list[Path]:
@@ -75,20 +75,23 @@ def first_images(root: Path, names: Iterable[str]) -> Iterator[Image | None]:
     Earlier versions of `prepare` stored no IDs. For such clips, yields None if the original frames
     are gone.
     """
-    return _images(root, names, "", 0)
-
-
-def middle_images(root: Path, names: Iterable[str]) -> Iterator[Image | None]:
-    """The same for the middle frame, which tells clips apart that begin alike."""
-    return _images(root, names, MIDDLE, 0.5)
-
-
-def _images(root: Path, names: Iterable[str], suffix: str, share: float) -> Iterator[Image | None]:
     stored_id = load_ids(root)
     is_packed = bool(packed_at(root)[0])  # its frames may be remote, and cannot change
     for name in names:
         if is_packed and storage.is_file(root / name / MADE_FROM) and stored_id(name):
-            yield stored_id(name + suffix)
+            yield stored_id(name)
         else:
+            yield next(iter(original_frames(root / name)), stored_id(name))
+
+
+def later_images(root: Path, names: Sequence[str], is_whole: bool = False) -> Iterator[list]:
+    """Yields the frames that tell clips apart that begin alike: the middle one. For a prepared
+    copy, whose frames cannot be looked up later, or with `is_whole`: all but the first.
+    """
+    stored_id = load_ids(root)
+    for name, first in zip(names, first_images(root, names), strict=True):
+        if isinstance(first, Path):
             frames = original_frames(root / name)
-            yield frames[int(share * len(frames))] if frames else stored_id(name + suffix)
+            yield frames[1:] if is_whole else [frames[len(frames) // 2]]
+        else:
+            yield list(takewhile(bool, map(stored_id, (f"{name}/{t}" for t in count(1)))))

@@ -18,9 +18,8 @@ from common.files.outputs import Item, Outputs, locked
 from common.files.packed import packed_at
 from common.overlap import id_of, load_ids, save_ids
 
-from ..prepared import ARRAYS, MADE_FROM, MIDDLE, first_images, is_current, middle_images
-from ..prepared import original_frames, original_tracks
-from ..prepared import state_of
+from ..prepared import ARRAYS, MADE_FROM, first_images, is_current, later_images
+from ..prepared import original_frames, original_tracks, state_of
 from ..readers import find_tracks, list_sequences, load_frames, load_tracks
 
 
@@ -68,8 +67,9 @@ def prepare(
         outputs.check(items)
         with ThreadPoolExecutor(workers) as pool:  # decoding and writing release the GIL
             list(progress_bar(pool.map(write, items), "prepare", len(items), unit="sequence"))
-        middles = zip([name + MIDDLE for name in done], middle_images(root, done), strict=True)
-        save_ids(out, [*((name, ids[name]) for name in done), *middles])
+        for name, frames in zip(names, later_images(root, names, is_whole=True), strict=True):
+            ids |= {f"{name}/{t}": it for t, it in enumerate([*frames, None], 1)}  # None ends them
+        save_ids(out, (it for it in ids.items() if done & {it[0], os.path.dirname(it[0])}))
     others = sorted(set(storage.list_folders(out)).difference(names))
     if others := [str(out / name) for name in others if find_tracks(out / name)]:
         fault = f"gone from {root}, but still trained on unless you delete them"
