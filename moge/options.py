@@ -181,7 +181,7 @@ def idle_options(cfg: Options, model: Any, sets: RunData) -> Iterator[Idle]:
     fewest, most = model.num_tokens_range
     if fewest == most:
         reason = f"the model always uses {most} tokens"
-        yield "low_resolution_training_steps", reason, "model.num_tokens_range"
+        yield "low_resolution_training_steps", reason, "model.num_tokens_range init"
     used = {it.source.label_type for it in sets.trained}
     if cfg.data.replay and cfg.data.replay_from == "generated":
         used.add("synthetic")
@@ -192,7 +192,7 @@ def idle_options(cfg: Options, model: Any, sets: RunData) -> Iterator[Idle]:
         terms = config.flatten({"loss": {label: cfg.loss.get(label) for label in sorted(used)}})
         keys = [key.removesuffix(".function") for key in terms if terms[key] == "metric_scale_loss"]
         reason = "the model has no scale head: see model.scale_head in v2.json"
-        yield " ".join(keys), reason, "model.scale_head"
+        yield " ".join(keys), reason, "model.scale_head init"
     yield from command_line.overridden_by_sets(cfg)
     yield from command_line.idle_in_schedule(cfg.lr_scheduler)
     yield from command_line.idle_in_groups(cfg, model)

@@ -1,6 +1,6 @@
 # A small tracker on generated clips: learns on two CPU cores in minutes.
 # python -m synth lbm data/tiny/lbm
-# python lbm/train.py --config lbm/configs/tiny.yaml accumulation=2
+# python lbm/train.py --config lbm/configs/tiny.yaml --accumulation 2
 data: {root: data/tiny/lbm/movi_f, frames: 8, points: 24, augment: false}
 val: {root: data/tiny/lbm/tapvid_davis.pkl, memory_size: 8}
 model:

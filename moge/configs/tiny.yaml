@@ -1,6 +1,6 @@
 # A small MoGe-1 from scratch on generated images: learns on one CPU core in minutes.
 # python -m synth moge data/tiny/moge
-# python moge/train.py --config moge/configs/tiny.yaml accumulation=2
+# python moge/train.py --config moge/configs/tiny.yaml --accumulation 2
 data:
   datasets:
     - {name: generated, path: data/tiny/moge, label_type: synthetic}

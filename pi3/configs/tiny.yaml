@@ -1,6 +1,6 @@
 # A small network from scratch on generated scenes: learns on two CPU cores in minutes.
 # python -m synth pi3 data/tiny/pi3
-# python pi3/train.py --config pi3/configs/tiny.yaml accumulation=2
+# python pi3/train.py --config pi3/configs/tiny.yaml --accumulation 2
 workspace: workspace/pi3_tiny
 data:
   weights: {tartanair: 1, scannet: 0, co3d: 0}

@@ -1,6 +1,6 @@
 # A network of 1.9 M parameters, without the monocular branch, on generated pairs: learns on a CPU.
 # python -m synth stereo data/tiny/stereo
-# python stereo/train.py --config stereo/configs/tiny.yaml accumulation=2
+# python stereo/train.py --config stereo/configs/tiny.yaml --accumulation 2
 # Without any pretrained weights, the network does not learn from scenes at first. Train it on random textures, then on scenes:
 #   python stereo/tools/data.py textures data/textures
 #   python -m synth stereo data/stereo_200 --scenes 200

@@ -103,7 +103,7 @@ SMALL["stereo"] = {
         --model.cnn_depths [1,1,1,1] --data.image_sizes [[64,64]] --accumulation 1 --train_iters 1
         --batch_size 1 --vis_every 0 --val.iters 1 --val.drawn 1 --total_batch_size null""",
     NOT_OWN: "--data.check false --val.datasets []",
-    "train.py(?!.*(tiny.yaml accumulation=2$|enable_ema))": "--ema false",
+    "train.py(?!.*(tiny.yaml --accumulation 2$|enable_ema))": "--ema false",
     "train.py(?!.*mixed_precision)": "--amp off",  # many processors are slow in bf16
     "v1.json": "--data.datasets.0.path data/fsd",
     "data.py textures": "--pairs 2",

@@ -126,8 +126,8 @@ def test_every_command_and_snippet_is_on_a_page_that_tests_run():
     for page in set(MANUAL) - {ROOT / "README.md"}:
         if page.stem not in WITH_OWN_TESTS:
             assert set(readme_commands(page)) <= tested, page
-        has_one = page.stem in ("README", "changing", "copying", "python")
-        assert page.read_text().count("```python") <= has_one, page
+        tested_blocks = {"README": 1, "changing": 1, "copying": 1, "python": 4}.get(page.stem, 0)
+        assert page.read_text().count("```python") <= tested_blocks, page
 
 
 WRITTEN = re.compile(
@@ -170,7 +170,8 @@ def trainings(pages: list[Path] = MANUAL) -> list[tuple[str, list[str]]]:
     for page in pages:
         for system, arguments in TRAINING.findall(page.read_text().replace("\\\n", "")):
             arguments = re.sub(r"(?<!\S)(?:--)?([\w.]+)=", r"--\1 ", arguments)
-            found.append((system, shlex.split(arguments, comments=True)))
+            if system in SYSTEMS:  # not the reader's own method
+                found.append((system, shlex.split(arguments, comments=True)))
     return found
 
 
