@@ -76,3 +76,9 @@ def test_a_fork_on_the_same_data_keeps_the_scores_that_its_best_weights_confirm(
     assert 1 < best < 7
     train(validate_every=1, workspace="fork", checkpoint=f"run:{best + 1}")
     assert scores_in("fork") == scores_in("run")
+
+
+def test_a_resume_refuses_only_a_change_without_effect(train):
+    assert not train(steps=6, max_steps=1, ema=False).refusal
+    assert "ema_decay" in train(steps=6, max_steps=2, ema=False, ema_decay=0.123).refusal
+    assert not train(steps=6, max_steps=2, ema=False, lr=0.0123).refusal

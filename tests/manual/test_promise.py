@@ -26,6 +26,7 @@ BLOCK = re.compile(r"^```(\w*)\n(.*?)^```", re.M | re.S)
 QUOTED = re.findall(r"`([^`\n]+)`", BLOCK.sub("", MANUAL))
 # Names and scripts of other people's code
 THEIRS = {"moge.model.v1", "prepare_co3dv2.py", "examples/simple_trainer.py"}
+THEIRS |= {"from common.video import read"}  # a host's, in copying.md
 
 
 def blocks(*languages: str) -> list[str]:
@@ -53,6 +54,7 @@ def snippets() -> list[str]:
     lines = [line[1:].strip() for text in blocks("diff") for line in text.splitlines()]
     imports = [text for text in (*lines, *QUOTED) if re.fullmatch(r"from \w\S* import .*", text)]
     found = map(without_prefix, blocks("python") + imports)
+    found = [text for text in found if text not in THEIRS]
     return [text for text in found if re.search(rf"from ({'|'.join(PACKAGES)})\b", text)]
 
 
@@ -157,7 +159,7 @@ def unknown_words(path: str, words: list[str]) -> set[str]:
 @pytest.mark.parametrize("command", commands())
 def test_a_script_exists_and_takes_its_options(command):
     """A script without its folder, as in `infer.py --colmap`, may be that of any system."""
-    name, *words = shlex.split(command, comments=True)
+    name, *words = shlex.split(command.replace("my_method/", "lbm/"), comments=True)  # its copy
     paths = [name, *(f"{system}/{name}" for system in SYSTEMS)]
     unknown = {path: unknown_words(path, words) for path in paths if (ROOT / path).exists()}
     assert unknown, f"there is no {name}"

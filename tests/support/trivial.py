@@ -127,10 +127,9 @@ def loop(cfg, workspace: Workspace, log: Logger, outcome: Outcome, after_step, h
 
     model = torch.nn.Linear(1, 1, bias=False)
     torch.nn.init.zeros_(model.weight)
-    if not saved:
-        refuse_idle(cfg, [])
-        if cfg.init:
-            fit_weights(model, read_weights(cfg.init)[0])
+    refuse_idle(cfg, [])
+    if cfg.init and not saved:
+        fit_weights(model, read_weights(cfg.init)[0])
     ema = optim.make_ema(model) if has_ema else None
     about = {"config": dict(cfg.model)}
     optimizers = [torch.optim.SGD(model.parameters(), cfg.lr, momentum=0.5)]
