@@ -79,6 +79,6 @@ def test_a_fork_on_the_same_data_keeps_the_scores_that_its_best_weights_confirm(
 
 
 def test_a_resume_refuses_only_a_change_without_effect(train):
-    assert not train(steps=6, max_steps=1, ema=False).refusal
-    assert "ema_decay" in train(steps=6, max_steps=2, ema=False, ema_decay=0.123).refusal
-    assert not train(steps=6, max_steps=2, ema=False, lr=0.0123).refusal
+    assert not train(max_steps=1, ema=False).refusal
+    assert "ema_decay" in train(max_steps=2, ema=False, ema_decay=0.123).refusal
+    assert not train(max_steps=2, ema=False, lr=0.0123).refusal

@@ -75,7 +75,7 @@ def test_a_class_without_copies_is_not_read_whole(sets, tmp_path):
     run = launch(tmp_path, named("Train"), named("Val"))
     assert not run.left_out and "WARNING" not in run.log and "up to 8 " in run.log
     assert len(items_read(tmp_path)) <= 8 + 4
-    assert not (tmp_path / "checkpoint" / overlap.TRAINED_ON).exists()
+    assert len(overlap.read_trained(tmp_path, print).items) == 8
 
 
 def test_a_class_that_contains_all_validation_items_is_refused(sets, tmp_path):
@@ -98,7 +98,7 @@ def test_a_very_large_class_is_accepted_and_skips_a_late_copy(sets, tmp_path):
 def test_copies_are_remembered_by_later_runs_and_by_eval(sets, tmp_path):
     named = sets([NEW[0], 8, 41])
     launch(tmp_path, named("Train"), named("Val"))
-    assert len(json.loads((tmp_path / "checkpoint/trained_on.json").read_text())["items"]) == 2
+    assert len(json.loads((tmp_path / "checkpoint/trained_on.json").read_text())["items"]) == 64
     resumed = launch(tmp_path, named("Other"), named("Val"), tmp_path / "checkpoint")
     assert resumed.left_out == [1, 2]
 
@@ -108,7 +108,8 @@ def test_copies_are_remembered_by_later_runs_and_by_eval(sets, tmp_path):
     about = lambda left_out: {"trained_on": {"samples": 2, "left_out": left_out}}
     assert find("Val", is_benchmark=False) == ({0: {(1, None), (2, None)}}, about(True))
     assert find("Val", is_benchmark=True) == ({}, about(False))
-    assert find("Other", is_benchmark=False) == ({}, {})
+    everything = {"trained_on": {"samples": 4, "left_out": False}}  # the resume has trained on it
+    assert find("Other", is_benchmark=False) == ({}, everything)
 
 
 def test_a_list_without_items_still_opens(sets, tmp_path):

@@ -69,6 +69,7 @@ CASES = {
     "a whole copy": ([clip(1, 1), clip(2, 2)], [NEW, clip(2, 2)], [1]),
     "a whole copy, and all begin alike": ([clip(0, 1), clip(0, 2)], [clip(0, 3), clip(0, 2)], [1]),
     "a shortened copy": ([clip(1, 1), clip(2, 2)], [NEW, clip(2, 2, 4)], [1]),
+    "a shortened copy, all begin alike": ([clip(0, 1), clip(0, 2)], [NEW, clip(0, 2, 4)], [1]),
     "a shortened copy is trained on": ([clip(1, 1), clip(2, 2, 4)], [NEW, clip(2, 2)], [1]),
 }
 

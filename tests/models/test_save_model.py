@@ -148,3 +148,14 @@ def test_the_working_directory_may_change(name, file, tmp_path, monkeypatch):
     assert "`small`" in str(
         of_weights(file, getattr(weights, "file_of", None) or weights.folder_of)
     )
+
+
+@pytest.mark.expensive
+def test_mvdiffs_weights_are_kept_if_the_other_networks_are_gone(tmp_path):
+    weights = import_module("mvdiff.weights")
+    weights.save_model(weights.load_model("small"), tmp_path / "first")
+    networks = weights.load_model(str(tmp_path / "first"))
+    (tmp_path / "first").rename(tmp_path / "moved")
+    with pytest.raises(ValueError, match=r"second\.refused"):
+        weights.save_model(networks, tmp_path / "second")
+    assert not difference(torch.load(tmp_path / "second.refused"), networks.unet.state_dict())

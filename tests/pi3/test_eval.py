@@ -225,3 +225,9 @@ def test_a_run_on_a_tripod_keeps_its_measure(tmp_path):
     script("pi3/eval.py", *words, "--metrics", "pose", "--out", tmp_path / "scores.json")
     table = json.loads((tmp_path / "scores.json").read_text())["table"]
     assert table["auc@30"] == pytest.approx(best["auc@30"])
+
+
+def test_a_sequence_that_is_trained_on_is_left_out_whole():
+    chosen = dict.fromkeys(range(3), ([0, 1, 2], [0, 1, 2]))
+    kept = evaluation._without(chosen, {(0, None), (1, 2)})
+    assert kept == {1: ([0, 1], [0, 1]), 2: chosen[2]}
