@@ -571,5 +571,5 @@ def test_index_is_advised_only_where_it_helps(tmp_path):
     with pytest.raises(FileNotFoundError, match=r"\.index\.txt") as error:
         readers.read_index(out, ".val.txt")
     assert "data.py" not in str(error.value)
-    with pytest.raises(FileNotFoundError, match="`path`"):
+    with pytest.raises(FileNotFoundError, match="correct the path"):
         readers.read_index(tmp_path / "misspelt")
