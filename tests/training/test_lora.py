@@ -109,7 +109,7 @@ KEPT_FEATURES = ["freeze_encoder=true", "keep_features=true", "data.augment=fals
     "name, words, option",
     [
         ("moge", ["lora=2", "freeze_encoder=true"], "freeze_encoder"),
-        ("moge", [f"model={json.dumps(V2)}", "checkpointing=features"], "checkpointing=false"),
+        ("moge", [f"model={json.dumps(V2)}", "checkpointing=features"], "--checkpointing false"),
         ("pi3", ["lora=2", "lora_layers=encoder*", *KEPT_FEATURES], "lora_layers"),
     ],
 )

@@ -65,7 +65,7 @@ def test_pi3_prints_shares_and_refuses_a_root_without_weight(tiny):
         ("stereo", entries("stereo", 1, "sqrt"), "data.datasets.1.weight is 'sqrt'"),
         ("stereo", entries("stereo", 1, -1), "data.datasets.1.weight is -1"),
         ("stereo", entries("stereo", 1, [1]), "data.datasets.1.weight is [1]"),
-        ("stereo", entries("stereo", 0, 0), "data.datasets.1.weight=1"),
+        ("stereo", entries("stereo", 0, 0), "--data.datasets.1.weight 1"),
         ("stereo", {"data.datasets": "[mine]"}, "data.datasets.0 is 'mine'"),
         ("stereo", {"data.datasets": "[2026]"}, "data.datasets.0 is 2026"),
         ("moge", entries("moge", 1, "pairs"), "data.datasets.1.weight is 'pairs'"),
