@@ -91,10 +91,17 @@ def test_a_resume_and_eval_keep_the_held_out_objects_of_a_run(renders, tmp_path)
     found = scores(run / "checkpoint/00000002.pt", root, "--num_validation_samples", 1)
     assert (found["names"], found["step"], found["averaged"]) == (["00003"], 2, True)
     assert found["data"] == str(root) and found["options"]["resolution"] == 32
-    assert len(scores(run, root, "--num_validation_samples", 5)["names"]) == 5
-    assert len(scores(run, renders)["names"]) == 5  # another set with the same names
+
+    def chosen(data: Path, *more: object) -> int:
+        """The objects that eval.py selects. It scores only the one that is not trained on."""
+        found = scores(run, data, *more)
+        assert found["names"] == ["00003"]
+        return 1 + found["trained_on"]["samples"]
+
+    assert chosen(root, "--num_validation_samples", 5) == 5
+    assert chosen(renders) == 5  # another set with the same names
     (tmp_path / "list.json").write_text('["00000", "00003"]')
-    assert len(scores(run, root, "--object_list", tmp_path / "list.json")["names"]) == 2
+    assert chosen(root, "--object_list", tmp_path / "list.json") == 2
 
 
 @pytest.mark.expensive
