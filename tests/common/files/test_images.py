@@ -3,6 +3,7 @@ refused by name.
 """
 
 import itertools
+import os
 import struct
 import time
 import zlib
@@ -299,6 +300,8 @@ def test_a_series_is_measured_once(tmp_path):
 def test_reads_from_many_series_measure_none_of_them_again(tmp_path):
     paths = [write_ramp(tmp_path / str(n) / "0.png", 0, 4095) for n in range(300)]
     for path in paths:
+        for old in (path, path.parent):  # a new file is measured again once it has settled
+            os.utime(old, (0, 0))
         read_image(path)
     with (
         mock.patch.object(storage, "list_files", wraps=storage.list_files) as listing,
