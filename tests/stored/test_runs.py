@@ -76,6 +76,13 @@ def data(tmp_path_factory) -> Path:
     return shutil.copytree(HERE / "data", tmp_path_factory.mktemp("released") / "data")
 
 
+@pytest.fixture
+def moges_copies_allowed(system, request):
+    """moge's stored runs validate on their training images. This keeps their scores under test."""
+    if system == "moge":
+        request.getfixturevalue("copies_allowed")
+
+
 @pytest.mark.rule
 def test_ci_resumes_a_run_of_every_format(tmp_path):
     formats = set()
@@ -100,6 +107,7 @@ def test_nothing_is_stored_that_no_test_opens():
 
 @pytest.mark.expensive
 @of_versions(all_stored("stored.tar.xz"), RESUMED)
+@pytest.mark.usefixtures("moges_copies_allowed")
 def test_a_run_goes_on(version, system, data, tmp_path):
     """The same command continues as the run's own version did: with the same weights, moments, rate
     and samples, to the same losses.
@@ -127,6 +135,21 @@ def test_a_run_goes_on(version, system, data, tmp_path):
         assert system in ("moge", "pi3") and version not in since("92c7d28")  # 0.17 redefined them
         run = run / "earlier_1"
     assert before == {step: row for step, row in scores(run).items() if step in before}
+
+
+@pytest.mark.expensive
+@pytest.mark.parametrize("version", ["6f41629", "13f0513"])
+def test_a_run_that_validates_only_on_copies_is_told_how_to_go_on(version, data, tmp_path):
+    home = tmp_path / "home"
+    words = [*stored_run(version, "moge", data, home), "max_steps=3"]
+    stored = {path: path.read_bytes() for path in (home / "run").rglob("*") if path.is_file()}
+    assert runs.script(*words, code=2).rstrip().endswith("--val null")
+    assert all(path.read_bytes() == content for path, content in stored.items())
+
+    assert "resumed at step 2" in runs.script(*words, "--val", "null")
+    check_third_step(home)
+    kept = {path.read_bytes() for path in (home / "run").rglob("*.pt")}
+    assert all(content in kept for path, content in stored.items() if path.name == "best.pt")
 
 
 def check_start(found: dict, expected: dict, steps_then: int) -> None:
@@ -198,6 +221,7 @@ def test_a_second_network_outlasts_a_resume_without_the_edit(version, system, da
 
 @pytest.mark.expensive
 @of_versions(all_stored("finished.tar.xz"), {"6f41629": ["lbm", "moge", "pi3"], NEWEST: ["pi3"]})
+@pytest.mark.usefixtures("moges_copies_allowed")
 def test_a_finished_run_reports_refuses_and_extends(version, system, data, tmp_path):
     """Those of moge and pi3 are fine-tunings, whose start weights are gone. If their metrics had
     another meaning, they are scored again once, and the old scores and best weights are kept.

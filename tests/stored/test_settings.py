@@ -109,7 +109,7 @@ def test_a_part_that_is_missing_from_a_released_run_is_found(tmp_path, version, 
 
 
 @pytest.fixture
-def released(tmp_path):
+def released(tmp_path, copies_allowed):  # these runs validate on their training images
     """released(version): the command of moge's stored run, unpacked to tmp_path/home/run."""
     data = shutil.copytree(HERE / "data", tmp_path / "data")
     return lambda version: stored_run(version, "moge", data, tmp_path / "home")
