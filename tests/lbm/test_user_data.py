@@ -112,13 +112,13 @@ def logged(workspace: Path, key: str = "loss/loss") -> list[float]:
 
 
 @pytest.mark.expensive
-@pytest.mark.usefixtures("copies_allowed")
-def test_a_class_trains_validates_and_resumes_as_its_files_do(mine, tmp_path):
+def test_a_class_trains_validates_and_resumes_as_its_files_do(mine, tmp_path, request):
     source = Path(shutil.copy(mine, tmp_path))
     files, clips = mine.with_name("files"), f"{source}:Clips"
     both = {"max_steps": 3, "validate_every": 3, "val__videos": 2, "val__drawn": 1}
     output = script(*words(clips, tmp_path / "class", val__root=clips, **both), code=2)
     assert "4 of 4 validation samples" in output
+    request.getfixturevalue("copies_allowed")
     copied = shutil.copytree(files, tmp_path / "copied")
     script(*words(files, tmp_path / "files", val__root=copied, **both))
     command = words(clips, tmp_path / "class", val__root=f"{mine}:Clips", **both)

@@ -373,7 +373,7 @@ def test_pi3_passes_on_its_options(loop, words, spy):
     validations = spy("build_validation")
     found = start(words(options))
     losses = spy("total_loss")
-    teacher = SimpleNamespace(network=lambda *_: {}, loss=lambda *_: torch.tensor(1e3))
+    teacher = SimpleNamespace(predict=lambda *_: {}, loss=lambda *_: torch.tensor(1e3))
     with mock.patch.object(found.log, "add") as add, mock.patch.dict(found.cfg.loss, metric=0.5):
         loop.train_step(**found.arguments | {"teacher": teacher})
     logged = add.call_args_list[0].args[0]
