@@ -207,6 +207,7 @@ def moge_inputs(place: Path, tmp_path_factory) -> None:
 X_WIDTHS = {"metric_dim": 48, "metric_heads": 3, "conv_widths": [16, 16, 16]}
 STAND_INS["pi3"] = {
     LAUNCHER: "python ",
+    r" official(?= .*--colmap)": " small",  # no camera fits the points of random weights
     r" (official|model\.safetensors)\b": " model.pt",
     "checkpoint x ": "checkpoint x.pt ",
     "photos (--conditions my_sequences)/NAME": r"my_sequences/one/color \1/one",

@@ -153,9 +153,9 @@ def test_the_teacher_shares_frozen_weights_and_stored_features(init, lidar, tmp_
     monkeypatch.setattr(EncoderV2, "layers", counted)
     words = "val.datasets=[]", "steps=2", "freeze_encoder=true", "low_resolution_training_steps=2"
     fine_tune(init, lidar, tmp_path / "computed", *words)
-    assert len(calls) == 4 and calls[-1] is calls[-2]
+    assert len(calls) == 2  # once a step, for both networks
     fine_tune(init, lidar, tmp_path / "kept", *words, "checkpointing=features", "data.samples=1")
-    assert len(calls) == 5
+    assert len(calls) == 3
 
 
 def drift(model, first, data: Path) -> tuple[float, float]:

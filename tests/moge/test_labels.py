@@ -210,6 +210,7 @@ def step_of_train(data: Path, init: Path, out: Path, listed: list | None) -> Ste
     loss_of = loss.total_loss
     if teacher:
         teacher.network = teacher.network and (lambda *_: output(true))
+        teacher.student = None  # a function has no encoder to share
         loss_of = teacher.added_to(loss_of, batch, batch["image"], 12, {})
     return Step(batch, true, lambda out: loss_of(out, batch, cfg.loss))
 

@@ -378,7 +378,7 @@ def test_pi3_passes_on_its_options(loop, words, spy):
         loop.train_step(**found.arguments | {"teacher": teacher})
     logged = add.call_args_list[0].args[0]
     assert logged["loss/loss"] > logged["loss/preserved_scale"] == 500
-    assert losses[0].weights == found.cfg.loss and losses[0].conf_target == "exp"
+    assert losses[0].weights == found.cfg.loss | {"metric": 0.5} and losses[0].conf_target == "exp"
     assert losses[0].batch["sky"].all() and validations[0].sky is sky
     assert {group["betas"] for group in found.optimizers[0].param_groups} == {(0.7, 0.8)}
 

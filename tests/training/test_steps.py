@@ -112,7 +112,7 @@ def test_the_search_for_a_loss_scale_goes_on_until_the_scale_has_collapsed(lab):
     output = lab.run("run", options, scaler=4, gradient={"steps": list(range(8))}, code=2)
     assert "overflow at step 1" in output and "at step 3" in output and "at step 4" not in output
     error = output.splitlines()[-1]
-    assert error.startswith("error: ") and "loss scale" in error and "amp=" in error
+    assert error.startswith("error: ") and "loss scale" in error and "--amp " in error
 
 
 @shared
