@@ -47,6 +47,4 @@ def rotate(x: Tensor, rope: Rope) -> Tensor:
     """Turn x (..., L, heads, head_dim) by the tables of its L tokens."""
     cos, sin = rope
     partner = x.unflatten(-1, (2, 2, -1)).flip(-2).flatten(-3)  # the other coordinate of each pair
-    if x.is_cuda:
-        return torch.addcmul(x * cos, partner, sin)  # one pass less over the tokens
     return x * cos + partner * sin

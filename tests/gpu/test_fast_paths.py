@@ -73,6 +73,7 @@ def test_eval_py_and_train_py_take_theirs(name, tmp_path, tmp_path_factory):
     assert "cudnn" in seen("script", *SYSTEMS[name].words(data, tmp_path / "run", short))
     below, *options = EVALUATION[name].split()
     words = [f"{name}/eval.py", "--checkpoint", "small", "--data", data / below, *options]
+    words += ["--amp", "on"]  # float32 has no fast attention
     paths = seen("script", *words, "--out", tmp_path / "scores.json")
     assert "cudnn" in paths and (name != "lbm" or "graphs" in paths)
 

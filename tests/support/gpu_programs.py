@@ -125,6 +125,7 @@ def infer(system: str, model, **precision) -> np.ndarray:
 def infers_as_on_a_cpu(system: str) -> None:
     """First in inference mode, as what is set up then must also work outside of it."""
     load_model = import_module(f"{system}.weights").load_model
+    torch.backends.cudnn.deterministic = True  # or two calls of stereo differ by rounding
     model = load_model("small", "cuda")
     for network in model if system == "mvdiff" else [model]:
         assert all(parameter.is_cuda for parameter in network.parameters())
