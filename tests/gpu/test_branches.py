@@ -25,6 +25,7 @@ def test_outputs_and_gradients_are_those_of_the_plain_branch(name):
     "check",
     [
         "stereo_trains_its_batch_norms_alike",
+        "a_single_pair_stays_channels_last",
         "gets_the_fast_kernels",
         "group_norm_is_pytorchs",
         "volume_norm_is_pytorchs",

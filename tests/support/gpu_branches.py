@@ -31,7 +31,7 @@ from pi3.nets.conv_head import ConvHead
 from pi3.nets.rope import rope_tables, token_positions
 from stereo.model import FoundationStereo, match
 from stereo.nets import hourglass
-from stereo.nets.layers import VolumeNorm
+from stereo.nets.layers import DisparityConv, VolumeNorm
 from stereo.nets.shared_norm import share_batch_norms
 
 VIT = {"embed_dim": 32, "depth": 1, "num_heads": 2, "img_size": 28}
@@ -207,6 +207,18 @@ def calls_of(name: str) -> Calls:
         model(*inputs)
     assert called == norms
     return calls
+
+
+def a_single_pair_stays_channels_last() -> None:
+    """cuDNN goes by all strides, also by that of a batch of one."""
+    model, (left, right, iters) = build("stereo")
+    model, inputs = model.double(), [left[:1], right[:1], iters]
+    with plain_branches():
+        expected = step(model, inputs)
+    assert all(error(*pair) < 1e-5 for pair in zip(step(model, inputs), expected, strict=True))
+    volume = torch.rand(1, 4, 8, 6, 6).cuda().contiguous(memory_format=torch.channels_last_3d)
+    for layer in (VolumeNorm(4), DisparityConv(4, 4, taps=3)):
+        assert layer.cuda()(volume).stride() == volume.stride()
 
 
 def gets_the_fast_kernels() -> None:
