@@ -28,6 +28,15 @@ def is_lossy(path: Path) -> bool:
     return path.suffix.lower() in (".jpg", ".jpeg")
 
 
+def was_jpeg(mask: np.ndarray) -> bool:
+    """Whether a uint8 mask (H, W) is black and white with a JPEG's ringing.
+
+    Ringing leaves values near black and near white. A soft edge does too, but has middle greys.
+    """
+    counts = Image.fromarray(mask).histogram()
+    return any(counts[1:8]) and any(counts[248:255]) and not any(counts[112:144])
+
+
 def background_color(name: str | float, rng: np.random.Generator | None = None) -> np.ndarray:
     """Returns the RGB colour (3,) in [0, 1] for a colour name or a grey level.
 

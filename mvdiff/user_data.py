@@ -25,6 +25,7 @@ from common.items import Item
 from common.user_data import UserSet
 
 from .nets.camera import DOMAINS, VIEWS
+from .pictures import was_jpeg
 from .readers import enlarged, resize_view
 
 # Reserved keys, which the samples, the training step and evaluation put into a batch
@@ -156,7 +157,8 @@ def _read_masks(item: Item) -> np.ndarray:
     masks = item.array("mask", ("V", "H", "W"), np.float32)
     if masks.max() <= 1:
         masks *= 255
-    return masks.clip(0, 255).round().astype(np.uint8)
+    masks = masks.clip(0, 255).round().astype(np.uint8)
+    return np.stack([np.uint8(255) * (mask > 127) if was_jpeg(mask) else mask for mask in masks])
 
 
 def _read_normals(item: Item) -> np.ndarray:

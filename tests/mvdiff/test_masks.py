@@ -16,6 +16,7 @@ from mvdiff.inference.inputs import read_input
 from mvdiff.inference.masks import mask_by_background
 from mvdiff.readers import Renderings
 from mvdiff.tools import data as tools
+from mvdiff.user_data import UserObjects
 
 BOX = np.zeros((240, 320), bool)
 BOX[40:200, 100:220] = True
@@ -130,6 +131,46 @@ def test_masks_of_renderings_in_any_format(images, mask, tmp_path):
     Image.fromarray(disc).save(tmp_path / "box" / f"mask_000_front.{mask}", quality=90)
     renderings = Renderings(tmp_path, ["box"], ("front",), 96)
     assert (renderings.read("box", {"front": ("color",)})["front"]["color"][..., 3] == disc).all()
+
+
+ONE_OBJECT = """
+from pathlib import Path
+import numpy as np
+from PIL import Image
+
+class Box:
+    def __len__(self):
+        return 1
+
+    def __getitem__(self, index):
+        read = lambda kind: Image.open(Path(__file__).parent / f"box/{kind}_000_front.png")
+        return {"color": np.array(read("rgb"))[None], "mask": np.array(read("mask"))[None]}
+"""
+
+
+def alphas_in_training(mask, root):
+    """The alpha that a folder of renderings and a data set class make of a 96 x 96 mask."""
+    write_image(root / "box/rgb_000_front.png", photo(96, 96))
+    write_image(root / "box/mask_000_front.png", mask)
+    (root / "one.py").write_text(ONE_OBJECT)
+    needed = {"front": ("color",)}
+    folder = Renderings(root, ["box"], ("front",), 96).read("box", needed)
+    items = UserObjects(f"{root}/one.py:Box", [], ("front",), 96).read("0", needed)
+    return np.stack([views["front"]["color"][..., 3] for views in (folder, items)])
+
+
+@pytest.mark.parametrize("quality", [50, 75, 90, 98])
+def test_a_training_mask_that_was_once_a_jpeg_has_no_ringing(quality, tmp_path):
+    disc = DISC[:, 16:-16]
+    Image.fromarray(disc).save(tmp_path / "mask.jpg", quality=quality)
+    assert (alphas_in_training(np.array(Image.open(tmp_path / "mask.jpg")), tmp_path) == disc).all()
+
+
+@pytest.mark.parametrize("kind", ["soft edge", (1, 2, 255), (85, 254, 255), (1, 2, 3)])
+def test_other_training_masks_count_wherever_they_are_not_zero(kind, tmp_path):
+    mask = cv2.GaussianBlur(DISC, (5, 5), 0) if kind == "soft edge" else np.uint8([0, *kind])[PARTS]
+    mask = mask[:, 16:-16]
+    assert (alphas_in_training(mask, tmp_path) == 255 * (mask > 0)).all()
 
 
 @pytest.mark.parametrize("mask", ["{:02d}_mask.png", "masks/{:02d}.png"])
