@@ -158,7 +158,10 @@ def _read_masks(item: Item) -> np.ndarray:
     if masks.max() <= 1:
         masks *= 255
     masks = masks.clip(0, 255).round().astype(np.uint8)
-    return np.stack([np.uint8(255) * (mask > 127) if was_jpeg(mask) else mask for mask in masks])
+    for view, mask in enumerate(masks):
+        if was_jpeg(mask):
+            masks[view] = np.where(mask > 127, 255, 0)
+    return masks
 
 
 def _read_normals(item: Item) -> np.ndarray:

@@ -101,7 +101,8 @@ def test_an_attached_head_is_refused_and_no_weights_are_lost(name, tmp_path):
     next(network.parameters()).data += 0.01
     with pytest.raises(ValueError, match=r"my_head.*model\.py.*mine\.pt\.refused"):
         save(network)
-    assert not difference(torch.load(tmp_path / "mine.pt.refused"), network.state_dict())
+    kept = torch.load(tmp_path / "mine.pt.refused", weights_only=True)
+    assert not difference(kept, network.state_dict())
     assert_loads(name, tmp_path / "mine.pt", before)
     assert len(list(tmp_path.iterdir())) == 2
 
@@ -123,7 +124,8 @@ def test_a_model_that_was_not_loaded_is_refused(name, tmp_path):
     model = torch.nn.Linear(1, 1)
     with pytest.raises(ValueError, match="from load_model"):
         import_module(f"{name}.weights").save_model(model, tmp_path / "mine.pt")
-    assert not difference(torch.load(tmp_path / "mine.pt.refused"), model.state_dict())
+    kept = torch.load(tmp_path / "mine.pt.refused", weights_only=True)
+    assert not difference(kept, model.state_dict())
 
 
 @pytest.mark.parametrize("is_damaged", [False, True])
@@ -158,4 +160,5 @@ def test_mvdiffs_weights_are_kept_if_the_other_networks_are_gone(tmp_path):
     (tmp_path / "first").rename(tmp_path / "moved")
     with pytest.raises(ValueError, match=r"second\.refused"):
         weights.save_model(networks, tmp_path / "second")
-    assert not difference(torch.load(tmp_path / "second.refused"), networks.unet.state_dict())
+    kept = torch.load(tmp_path / "second.refused", weights_only=True)
+    assert not difference(kept, networks.unet.state_dict())
