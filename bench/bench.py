@@ -14,24 +14,18 @@ import json
 import os
 import sys
 from collections import Counter
-from contextlib import nullcontext
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
 sys.path[0] = str(ROOT)  # the repository root instead of bench/
 
 import torch
-from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from bench.card.timing import time_runs
 from bench.imagined_gpu import Probe, imagined, imagined_ranks, start, to_gpu
 from bench.recipes import RECIPES, Trained, configured_step, read_config, recipe_words, step_on_gpu
 from common import config, dist
 from common.config import Config
-
-# Merely to enable cuDNN's attention would leave it behind the others on most cards
-_CUDNN_FIRST = [SDPBackend.CUDNN_ATTENTION, SDPBackend.FLASH_ATTENTION]
-_CUDNN_FIRST += [SDPBackend.EFFICIENT_ATTENTION, SDPBackend.MATH]
 
 
 def imagine(
@@ -79,11 +73,10 @@ def _count(
     return probe.summary() | {"wait_count": sum(waits.values())}, waits
 
 
-def measure(system: str, cfg: Config, cudnn_attention: bool = False) -> dict[str, float]:
+def measure(system: str, cfg: Config) -> dict[str, float]:
     """Seconds of a step on the GPU, and its peak memory, with train.py's settings for speed."""
     step, _ = step_on_gpu(system, cfg, torch.device("cuda"))
-    with sdpa_kernel(_CUDNN_FIRST, set_priority=True) if cudnn_attention else nullcontext():
-        figures = time_runs(step, warm_ups=3)
+    figures = time_runs(step, warm_ups=3)
     return {"peak_gib": torch.cuda.max_memory_allocated() / 2**30, "step_s": figures["s"]}
 
 
@@ -99,8 +92,6 @@ def main() -> None:
     parser.add_argument("--out", type=Path, help="JSON file for the results")
     words = "when simulating: list the lines of code that launch the most kernels"
     parser.add_argument("--lines", action="store_true", help=words)
-    words = "on a GPU: prefer cuDNN's attention wherever nets/attend.py does not choose"
-    parser.add_argument("--cudnn_attention", action="store_true", help=words)
     args = parser.parse_args()
     chosen = []  # recipes and their options
     for word in args.words or RECIPES:
@@ -112,8 +103,6 @@ def main() -> None:
             parser.error(f"unknown recipe {word!r}; available: {', '.join(RECIPES)}")
     start()
     real = _has_real_gpu()
-    if args.cudnn_attention and (not real or args.ranks != [1]):
-        print("--cudnn_attention has no effect on a simulated step, which is not timed")
     if real:
         dist.start()  # allocator and attention as in training
     device = torch.cuda.get_device_name() if real else "a simulated H100, without compile"
@@ -126,7 +115,7 @@ def main() -> None:
             cfg = read_config(system, [*recipe_words(name), *options], ranks)
             waits = {}
             if real and ranks == 1:
-                figures = measure(system, cfg, args.cudnn_attention)
+                figures = measure(system, cfg)
             else:
                 figures, waits = _count(system, cfg, ranks, args.lines)
             text = "  ".join(f"{key} {value:.5g}" for key, value in figures.items())

@@ -32,6 +32,7 @@ from mvdiff.model import Frozen
 from mvdiff.nets.clip import CLIPVision
 from mvdiff.nets.diffusion import Diffusion
 from mvdiff.nets.vae import AutoencoderKL
+from mvdiff.weights import Networks
 from pi3.nets.segformer import SegFormer
 from pi3.training import preserve as pi3_preserve
 from pi3.training.pi3x_conditions import NAMES
@@ -273,8 +274,8 @@ def configured_step(
         describe_kernel(cfg.model.msda, device)
     getattr(train, "set_training_mode", lambda *_: model.train())(model, cfg)
     if compiling:
-        frozen = {"frozen": options["frozen"]} if system == "mvdiff" else {}
-        train.speed_up(model, cfg, *[dtype] * (system == "lbm"), log, **frozen)
+        networks = Networks(model, options["frozen"]) if system == "mvdiff" else model
+        train.for_training(networks, [optimizer], cfg, log.text)
     net = train.distribute(model, cfg)
     options |= {"batches": [batch] * cfg.accumulation, "optimizers": [optimizer], "scaler": scaler}
     options |= {"skips": Skips(cfg.max_bad_steps, log), "step": 0, "total_steps": 1000}
@@ -289,8 +290,6 @@ def step_on_gpu(
     parts: Callable[[Options, Move], Parts] | None = None,
 ) -> tuple[Any, Trained]:
     """The step with all that train.py sets for speed, and the same weights and batch each time."""
-    searches = system in ("lbm", "stereo", "mvdiff") and not cfg.deterministic
-    torch.backends.cudnn.benchmark = searches
     torch.manual_seed(0)
     options = {"compiling": True, "built_on": device, "parts": parts}
     step, state, batch = configured_step(system, cfg, device, **options)

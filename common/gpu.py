@@ -13,6 +13,8 @@ import torch
 from . import scope, system
 
 DEVICES = "cpu, cuda, cuda:1 ..., or mps, which is untested; default: cuda if there is a GPU"
+# They permit the fast paths that affect the whole process: see nets/graphs.py and nets/attend.py
+VARIABLES = ("TRAINERS3D_CUDA_GRAPHS", "TRAINERS3D_CUDNN_ATTENTION")
 DRIVER = "/proc/driver/nvidia/version"
 _PIP = system.command(sys.executable, "-m", "pip")  # `make` does not activate the virtualenv
 # Uninstall first, or pip keeps the installed build. torchvision must match the torch build
@@ -94,6 +96,29 @@ def configure_allocator() -> None:
     """
     if system.IS_NATIVE_LINUX and "PYTORCH_ALLOC_CONF" not in os.environ:
         scope.set_variable("PYTORCH_CUDA_ALLOC_CONF", "expandable_segments:True")
+
+
+def check_variables() -> None:
+    """Raises ValueError if one of the VARIABLES is set to anything but 0 or 1."""
+    for name in VARIABLES:
+        if (value := os.environ.get(name, "1")) not in ("0", "1"):
+            raise ValueError(f"{name}={value}: set this variable to 1 or 0, or unset it")
+
+
+def describe_variables() -> str:
+    return ", ".join(f"{name}={os.environ.get(name, 'unset')}" for name in VARIABLES)
+
+
+def set_switches(has_process: bool) -> None:
+    """Sets the switches with which every command begins on a GPU.
+
+    has_process: no host program is there, whose threads and graphs the fast paths could disturb.
+    """
+    torch.backends.cuda.enable_cudnn_sdp(False)  # but where nets/attend.py chooses it
+    set_tf32(False)  # until `dist.set_backend`, or a folder's speed.py
+    if has_process:
+        for name in VARIABLES:
+            scope.set_variable(name, "1")
 
 
 def set_tf32(allowed: bool, in_convolutions: bool = False) -> None:

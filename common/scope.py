@@ -29,9 +29,6 @@ class Command:
     main: Callable[..., Any]
     owns_process: bool = False  # it was started as a script, and the process ends with it
     is_training: bool = False
-    changes: list[str] | None = None  # the options that a resumed run changes; None in a new run
-    moment_bytes: int = 0  # the memory of the optimizer state that it has loaded
-    keeps_activations: bool = False  # `checkpointing: auto` has found room for them
     token: object = field(default_factory=object)  # a cache key that holds no references
     # The thread that runs the command. A data loader's threads see the same `Command`
     thread: int = field(default_factory=threading.get_ident)

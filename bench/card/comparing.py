@@ -8,12 +8,16 @@ of an untrained network amplify any rounding.
 """
 
 import math
+import os
 import statistics
 from collections.abc import Iterator
 from contextlib import contextmanager
+from unittest import mock
 
 import torch
 from torch import Tensor
+
+from common.gpu import VARIABLES
 
 from .turns import Result
 
@@ -32,14 +36,10 @@ def sample_of(values: Tensor, most: int = 2**20) -> Tensor:
 
 
 @contextmanager
-def plain_attention() -> Iterator[None]:
-    """Without FlashAttention, the networks do not choose cuDNN's either."""
-    was_enabled = torch.backends.cuda.flash_sdp_enabled()
-    torch.backends.cuda.enable_flash_sdp(False)
-    try:
+def plain_kernels() -> Iterator[None]:
+    """Turns CUDA graphs and cuDNN's attention off, as a user would."""
+    with mock.patch.dict(os.environ, dict.fromkeys(VARIABLES, "0")):
         yield
-    finally:
-        torch.backends.cuda.enable_flash_sdp(was_enabled)
 
 
 def error_of(found: Tensor, exact: Tensor, ignored: float = 0.0) -> float:

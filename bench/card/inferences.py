@@ -14,10 +14,12 @@ from torch import nn
 
 from common import config, dist
 from common.data import stack, to_device
-from common.gpu import set_tf32
+from lbm import speed as lbm_speed
 from lbm import weights as lbm_weights
 from lbm.model import LBM
+from moge import speed as moge_speed
 from moge import weights as moge_weights
+from mvdiff import speed as mvdiff_speed
 from mvdiff import weights as mvdiff_weights
 from mvdiff.inference.inputs import read_input
 from mvdiff.inference.settings import PRED_TYPES
@@ -26,14 +28,17 @@ from mvdiff.nets.camera import VIEWS, camera_angles, camera_vectors
 from mvdiff.nets.clip import CLIPVision
 from mvdiff.nets.diffusion import Diffusion
 from mvdiff.nets.vae import AutoencoderKL
+from mvdiff.weights import Networks
+from pi3 import speed as pi3_speed
 from pi3 import weights as pi3_weights
 from pi3.inference.chunks import predict_parts
 from pi3.model import Pi3
+from stereo import speed as stereo_speed
 from stereo import weights as stereo_weights
 from stereo.inference.network import predictor
 from stereo.model import FoundationStereo
 
-from .comparing import Values, compare, plain_attention, sample_of
+from .comparing import Values, compare, plain_kernels, sample_of
 from .processes import ROOT
 from .timing import free_gpu, measure, write_profile
 from .turns import Result, alone, folder, hand_in, is_small, run_part
@@ -51,8 +56,7 @@ def lbm(device: torch.device, dtype: Dtype) -> Inference:
     height, width = model.input_size
     whole = _texture(height + count, width + 2 * count)
     frames = [whole[t : t + height, 2 * t : 2 * t + width].copy() for t in range(count)]
-    if dtype:
-        lbm_weights.round_weights(model, dtype)
+    model = lbm_speed.for_inference(model, device, dtype)
 
     def run(is_brief: bool) -> dict[str, Any]:
         with torch.autocast("cuda", dtype, enabled=dtype is not None):
@@ -69,8 +73,7 @@ def stereo(device: torch.device, dtype: Dtype) -> Inference:
     height, width, iters = (64, 96, 2) if is_small() else (480, 640, 32)
     whole = _texture(height, width + 16)
     left, right = whole[:, :width].copy(), whole[:, 16:].copy()
-    if dtype:
-        stereo_weights.round_weights(model, dtype)
+    model = stereo_speed.for_inference(model, device, dtype)
     match = predictor(model, iters, dtype, signed=True)
 
     def run(is_brief: bool) -> dict[str, Any]:
@@ -94,8 +97,7 @@ def moge(device: torch.device, dtype: Dtype) -> Inference:
         )
     image = _texture(48, 64) if is_small() else _texture(480, 640)
     options = {"num_tokens": 12 if is_small() else None, "use_fp16": False, "dtype": dtype}
-    if dtype:
-        moge_weights.round_weights(model, dtype)
+    model = moge_speed.for_inference(model, device, dtype)
 
     def run(is_brief: bool) -> dict[str, Any]:
         if not is_brief:
@@ -117,8 +119,7 @@ def pi3(device: torch.device, dtype: Dtype, views: str) -> Inference:
     count, height, width = (2, 28, 42) if is_small() else (int(views), 378, 504)
     whole = _texture(height, width + count)
     images = np.stack([whole[:, view : view + width] for view in range(count)])
-    if dtype:
-        pi3_weights.round_weights(model, dtype)
+    model = pi3_speed.for_inference(model, device, dtype)
 
     def run(is_brief: bool) -> dict[str, Any]:
         chosen = images[:16] if is_brief else images
@@ -133,9 +134,7 @@ def mvdiff(device: torch.device, dtype: Dtype) -> Inference:
         unet, frozen = (
             mvdiff_weights.load_model("small", None, "cuda") if is_small() else _wonder3d()
         )
-    if dtype:
-        mvdiff_weights.round_weights(unet, dtype)
-    frozen.cast(dtype)
+    unet, frozen = mvdiff_speed.for_inference(Networks(unet, frozen), device, dtype)
     side = unet.sample_size * frozen.vae.stride
     picture = np.dstack([_texture(side, side), np.zeros((side, side), np.uint8)])
     picture[side // 8 : -side // 8, side // 8 : -side // 8, 3] = 255
@@ -176,13 +175,12 @@ def inference_part(system: str, *options: str) -> Result:
 
     def build(dtype: Dtype) -> Inference:
         torch.manual_seed(0)
-        set_tf32(False, in_convolutions=bool(dtype) and system in ("pi3", "mvdiff"))  # as infer.py
         return _INFERENCES[system](device, dtype, *options)
 
-    with plain_attention():
-        exact = _record(*build(None), is_plain=True)
-        plain = _record(*build(dtype), is_plain=True)
-    fast = _record(*build(dtype), is_plain=False)
+    with plain_kernels():
+        exact = _record(build(None))
+        plain = _record(build(dtype))
+    fast = _record(build(dtype))
     free_gpu()
     result = compare(exact, plain, fast, ignored=0.5 if system == "lbm" else 0.0)
     hand_in(result)
@@ -196,9 +194,8 @@ def inference_part(system: str, *options: str) -> Result:
     return result | figures | write_profile(recorded, folder() / "profile.txt")
 
 
-def _record(network: nn.Module, run: Callable[[bool], dict[str, Any]], is_plain: bool) -> Values:
-    if is_plain:  # a network with a hook is not replayed as a CUDA graph
-        network.register_forward_hook(lambda *_: None)
+def _record(inference: Inference) -> Values:
+    _, run = inference
     return {f"outputs/{name}": sample_of(torch.as_tensor(it)) for name, it in run(True).items()}
 
 

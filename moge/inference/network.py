@@ -11,7 +11,8 @@ from common.errors import is_exhausted
 from common.tools.inference import add_device_options
 
 from ..model import MoGe
-from ..weights import load_model, round_weights
+from ..speed import for_inference
+from ..weights import load_model
 
 
 def add_model_options(parser: argparse.ArgumentParser, amp: str) -> None:
@@ -31,15 +32,8 @@ def add_model_options(parser: argparse.ArgumentParser, amp: str) -> None:
 def open_model(
     args: argparse.Namespace, device: torch.device, dtype: torch.dtype | None = None
 ) -> MoGe:
-    """Loads the model that `args` selects.
-
-    dtype: if given, the encoder's weights are rounded to this dtype. The model must then run under
-    autocast with the same dtype.
-    """
-    model = load_model(args.checkpoint, "cpu" if dtype else device, args.version)
-    if dtype:
-        model = round_weights(model, dtype).to(device)
-    return model
+    """Loads the model that `args` selects, to run under autocast to `dtype`."""
+    return for_inference(load_model(args.checkpoint, version=args.version), device, dtype)
 
 
 def model_options(args: argparse.Namespace, device: torch.device) -> dict:

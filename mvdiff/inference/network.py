@@ -10,7 +10,8 @@ from common.settings import fill_in
 from common.tools.inference import add_device_options
 from common.weights import NAMES
 
-from ..weights import Networks, check_resolution, load_model, round_weights
+from ..speed import for_inference
+from ..weights import Networks, check_resolution, load_model
 from . import settings
 
 
@@ -32,18 +33,15 @@ def add_network_options(parser: argparse.ArgumentParser, names: str = NAMES) -> 
 
 
 def open_networks(
-    args: argparse.Namespace, device: torch.device, rounded: bool = False
+    args: argparse.Namespace, device: torch.device, scoring: bool = False
 ) -> tuple[Networks, int, torch.dtype | None]:
     """Loads the networks that `args` selects. Returns (networks, image size, autocast dtype).
 
-    rounded: store the UNet's weights in the autocast dtype. It must then run in that precision.
+    scoring: for eval.py, see `for_inference`.
     """
     networks = load_model(args.checkpoint, args.unet, "cpu")
     dtype = dist.inference_dtype(args.amp or ("on" if device.type == "cuda" else "off"), device)
-    if rounded and dtype:
-        round_weights(networks.unet, dtype)
-    networks.unet.to(device)
-    networks.frozen.cast(dtype).to(device)
+    networks = for_inference(networks, device, dtype, scoring)
     size = args.resolution or networks.unet.sample_size * networks.frozen.vae.stride
     check_resolution(size, networks.frozen, "--resolution")
     return networks, size, dtype

@@ -6,9 +6,8 @@ each new shape, for 65 ms, or 140 ms with gradients. So it pays only in long, la
 PyTorch's switches for the kernels hold for all threads, so they are touched only on request, by
 the environment variable TRAINERS3D_CUDNN_ATTENTION:
 
-    unset   the program's own switches decide
-    1       on Hopper cards, cuDNN gets the attentions where it pays. Our scripts set this
-    0       cuDNN's attention is switched off for the process
+    1            on Hopper cards, cuDNN gets the attentions where it pays. Our scripts set this
+    0 or unset   the program's own switches decide. Our scripts switch cuDNN's attention off
 
 The file is identical in all folders that have it, see tests/project/test_copies.py.
 """
@@ -54,8 +53,6 @@ def _switches(gpu: int) -> tuple[bool, bool]:
     """
     cuda = torch.backends.cuda
     asked = os.environ.get("TRAINERS3D_CUDNN_ATTENTION")
-    if asked == "0":
-        cuda.enable_cudnn_sdp(False)
     is_ours = asked == "1" and torch.cuda.get_device_capability(gpu)[0] == 9
     return is_ours and cuda.flash_sdp_enabled(), cuda.cudnn_sdp_enabled()
 

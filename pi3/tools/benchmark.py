@@ -41,6 +41,7 @@ from ..inference.network import finite_views, predict_scene
 from ..metrics import pose_accuracy, relative_pose_errors
 from ..model import PATCH, Pi3
 from ..training.validation import PAIRS
+from ..speed import for_inference
 from ..weights import file_of, load_model
 
 TRUTH_WIDTH = 518  # of the depth maps that are compared
@@ -141,7 +142,7 @@ def main() -> None:
     frames = read_json(args.frames)
     if not isinstance(frames, dict) or not all(isinstance(each, list) for each in frames.values()):
         raise ValueError(f"{args.frames}: expected JSON {{scene: [number, ...]}}")
-    model = load_model(args.checkpoint, device)
+    model = for_inference(load_model(args.checkpoint), device, dtype, scoring=True)
 
     def score(scene: str) -> dict:
         return score_scene(model, safe_join(args.data, scene), frames[scene], args.side, dtype)

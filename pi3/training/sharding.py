@@ -8,7 +8,7 @@ from torch import nn
 from common import dist
 from common.options import Options
 
-from .compiling import transformer_blocks
+from ..speed import transformer_blocks
 
 
 def shard(model: nn.Module, cfg: Options) -> None:

@@ -1,4 +1,4 @@
-"""bench/checkpoint.py, data.py, infer.py and infer_memory.py, each in its smallest form."""
+"""bench/checkpoint.py, data.py and infer.py, each in its smallest form."""
 
 import shutil
 
@@ -39,13 +39,3 @@ def test_infer():
     names = [line.partition(":")[0] for line in lines]
     assert names == ["lbm", "lbm-no_video", "moge-video", "moge", "stereo"]
     assert all(line.endswith(" ms each") for line in lines)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("system", ["lbm", "stereo", "moge", "pi3", "mvdiff"])
-def test_infer_memory(system):
-    name, _, *cells = last_row(run("bench/infer_memory.py", system, timeout=800))
-    in_python, in_scripts = (float(cell.split()[0]) for cell in cells)
-    assert name == system and 0 < in_scripts <= in_python
-    if system == "pi3":
-        assert in_scripts < 2 and in_python < 3.7  # the float32 weights take 3.57

@@ -8,7 +8,7 @@ from runs import difference
 from torch import nn
 from torch.optim import lr_scheduler
 
-from common import optim, scope
+from common import optim
 from common.optim import ema_decay, load_state_dicts, make_ema, update_ema
 
 
@@ -74,8 +74,7 @@ def resumed(kind: str, changes: list[str], **options) -> tuple[dict, dict]:
         scheduler.step(*[1.0] * (kind == "plateau"))
     new = torch.optim.AdamW(model.parameters(), **{"lr": 0.1} | options)
     scheduler = KINDS[kind](new)
-    with scope.running(scope.Command(print, changes=changes)):
-        load_state_dicts(model, [new], optim.state_dicts(model, [old]))
+    load_state_dicts(model, [new], optim.state_dicts(model, [old]), changes)
     return old.param_groups[0], new.param_groups[0]
 
 

@@ -83,7 +83,9 @@ def test_the_callers_cache_is_as_before_and_gives_gradients(caches):
 def test_pi3xs_part_for_conditions_is_rounded_too(tmp_path):
     torch.save({"model": tiny_x().state_dict(), "config": X_SIZES}, tmp_path / "x.pt")
     assert round_weights(load_model(tmp_path / "x.pt"), torch.bfloat16).depth_encoder is None
-    model = round_weights(load_model(tmp_path / "x.pt"), torch.bfloat16, conditions=True)
+    model = load_model(tmp_path / "x.pt")
+    model.load_conditions()
+    round_weights(model, torch.bfloat16)
     for block in (model.decoder[0], model.depth_encoder.blocks[0], model.pose_inject_blk[0]):
         assert block.attn.qkv.weight.dtype == torch.bfloat16
     assert model.metric_head.weight.dtype == torch.float32

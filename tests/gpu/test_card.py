@@ -20,7 +20,7 @@ from common.compiling import can_compile
 from common.errors import message_for
 from common.gpu import keeping_switches
 from common.memory import free_memory
-from lbm.training.compiling import capture_step
+from lbm.speed import capture_step
 from moge.nets.dinov2 import DINOv2
 
 pytestmark = pytest.mark.gpu

@@ -21,7 +21,7 @@ from lbm.model import LBM, Tracker
 from lbm.nets import backbone, deform_attn, transformer
 from lbm.nets.recompute import recompute
 from lbm.nets.tracks import Tracks
-from lbm.training.compiling import capture_step
+from lbm.speed import capture_step
 
 NARROW = """
 import torch

@@ -1,4 +1,4 @@
-"""training/compiling.py: the blocks need no further graphs, and compute what eager code does."""
+"""speed.py: the blocks need no further graphs, and compute what eager code does."""
 
 import copy
 import random
@@ -12,7 +12,7 @@ from common.log import Logger
 from common.optim import make_ema
 from common.skips import Skips
 from moge import options, train
-from moge.training.compiling import speed_up
+from moge.speed import for_training
 from moge.training.loss_table import CONFIGS
 
 pytestmark = pytest.mark.torch_from("2.14")  # older compilers lack the settings used here
@@ -43,7 +43,7 @@ SMALL = {
 
 @pytest.fixture(autouse=True)
 def fresh_compiler():
-    """speed_up changes these settings for the rest of the process."""
+    """for_training changes these settings for the rest of the process."""
     import torch._functorch.config
 
     torch.compiler.reset()
@@ -87,7 +87,7 @@ def micro_batch(labels: list[str], height: int, width: int) -> dict:
 def test_a_cpu_compiles_nothing_by_default():
     model, cfg = small_run("v1")
     log = Logger("unused")
-    speed_up(model, cfg, log)
+    for_training(model, [], cfg, log.text)
     counter = CompileCounter()
     with torch.compiler.set_stance(force_backend=counter):
         stepper(model, cfg, log)([micro_batch(["lidar"], 40, 52)], 0)
@@ -102,7 +102,7 @@ def test_no_new_graph_after_ten_steps():
         model, cfg = small_run(version, "compile=true")
         ema = make_ema(model)
         log = Logger("unused")
-        speed_up(model, cfg, log)
+        for_training(model, [], cfg, log.text)
         take_step = stepper(model, cfg, log, ema)
         kinds = [label for label, row in cfg.loss.items() if row]
         torch.compiler.reset()
@@ -131,7 +131,7 @@ def test_inductor_agrees_with_eager():
     model, cfg = small_run("v2", "compile=true")
     eager = copy.deepcopy(model)
     log = Logger("unused")
-    speed_up(model, cfg, log)
+    for_training(model, [], cfg, log.text)
 
     def points_and_gradient(model, image, tokens):
         points = model(image, tokens)["points"]

@@ -1,4 +1,4 @@
-"""training/compiling.py: `compile=true` computes what eager code does."""
+"""speed.py: `compile=true` computes what eager code does."""
 
 from types import SimpleNamespace
 
@@ -7,14 +7,14 @@ import torch
 import torch._functorch.config
 from tiny_mvdiff import inputs, small_unet
 
-from mvdiff.training.compiling import speed_up
+from mvdiff.speed import for_training
 
 pytestmark = pytest.mark.torch_from("2.14")  # older compilers lack the settings used here
 
 
 @pytest.fixture(autouse=True)
 def fresh_compiler():
-    """speed_up changes these settings for the rest of the process."""
+    """for_training changes these settings for the rest of the process."""
     torch.compiler.reset()
     with (
         torch._dynamo.config.patch(suppress_errors=False),
@@ -39,9 +39,8 @@ def test_inductor_agrees_with_eager_code():
     unet = small_unet(block_out_channels=(16, 32)).train()
     expected = step(unet)
     lines = []
-    speed_up(
-        unet, SimpleNamespace(compile=True, checkpointing=False), SimpleNamespace(text=lines.append)
-    )
+    cfg = SimpleNamespace(compile=True, checkpointing=False, deterministic=True)
+    for_training((unet, None), [], cfg, lines.append)
     found = step(unet)
     for name, value in expected.items():
         assert (found[name] - value).norm() <= 1e-4 * value.norm() + 1e-6, name

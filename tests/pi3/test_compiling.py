@@ -1,7 +1,6 @@
-"""pi3/training/compiling.py: the first steps' graphs suffice, and agree with eager code."""
+"""pi3/speed.py: the first steps' graphs suffice, and agree with eager code."""
 
 from itertools import islice
-from types import SimpleNamespace
 
 import pytest
 import torch._functorch.config
@@ -13,7 +12,7 @@ from torch._dynamo.testing import CompileCounter
 from pi3.dataset import plan
 from pi3.model import Pi3
 from pi3.options import DEFAULTS, parse
-from pi3.training.compiling import compile_blocks, speed_up
+from pi3.speed import compile_blocks, for_training
 
 ON = "compile: on, for the transformer blocks"
 FIRST = ((1, 3, 28, 42), (1, 2, 42, 28), (2, 3, 28, 56), (1, 4, 28, 42), (3, 2, 42, 42))
@@ -22,7 +21,7 @@ LATER = ((1, 5, 56, 42), (4, 2, 28, 70), (2, 6, 42, 56))
 
 @pytest.fixture(autouse=True)
 def fresh_compiler():
-    """speed_up changes these settings for the rest of the process."""
+    """for_training changes these settings for the rest of the process."""
     torch.compiler.reset()
     with (
         torch._dynamo.config.patch(suppress_errors=False, cache_size_limit=8),
@@ -85,7 +84,7 @@ def compiled(model, recipe: str) -> tuple:
     path = DEFAULTS.with_name(f"train_pi3_{recipe}.yaml")
     cfg = parse(["--config", str(path), "compile=true"])
     lines = []
-    speed_up(model, cfg, SimpleNamespace(text=lines.append))
+    for_training(model, [], cfg, lines.append)
     return cfg, lines
 
 

@@ -1,7 +1,6 @@
-"""stereo/training/compiling.py: few graphs, and the results of eager code."""
+"""stereo/speed.py: few graphs, and the results of eager code."""
 
 import copy
-from types import SimpleNamespace
 
 import pytest
 import tiny_stereo
@@ -14,7 +13,7 @@ from repetitions import repetition
 from stereo.loss import foundation_stereo_loss
 from stereo.model import FoundationStereo
 from stereo.options import parse
-from stereo.training.compiling import speed_up
+from stereo.speed import for_training
 
 # Older compilers lack the settings used here
 pytestmark = [pytest.mark.torch_from("2.14"), pytest.mark.usefixtures("fresh_compiler")]
@@ -32,7 +31,7 @@ def tiny(**options) -> FoundationStereo:
 def compiled(model: FoundationStereo, *words: str) -> list[str]:
     """Compile as train.py does. Returns the log, which goes on growing."""
     lines = []
-    speed_up(model, parse(["compile=true", *words]), SimpleNamespace(text=lines.append))
+    for_training(model, [], parse(["compile=true", *words]), lines.append)
     return lines
 
 

@@ -172,7 +172,7 @@ def lbm_trains_in_any_loop(kernel: str) -> None:
 
 def lbm_refuses_graphs_that_cannot_work() -> None:
     from lbm.model import LBM
-    from lbm.training.compiling import capture_step
+    from lbm.speed import capture_step
 
     for device, options, message in (
         ("cpu", {}, "needs a GPU"),

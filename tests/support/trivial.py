@@ -127,7 +127,7 @@ def loop(cfg, workspace: Workspace, log: Logger, outcome: Outcome, after_step, h
 
     model = torch.nn.Linear(1, 1, bias=False)
     torch.nn.init.zeros_(model.weight)
-    refuse_idle(cfg, [])
+    refuse_idle(cfg, [], workspace.changes)
     if cfg.init and not saved:
         fit_weights(model, read_weights(cfg.init)[0])
     ema = optim.make_ema(model) if has_ema else None
@@ -152,7 +152,7 @@ def loop(cfg, workspace: Workspace, log: Logger, outcome: Outcome, after_step, h
         model.load_state_dict(saved["model"])
         if ema:
             ema.load_state_dict(saved["ema"])
-        optim.load_state_dicts(model, optimizers, saved["optimizers"])
+        optim.load_state_dicts(model, optimizers, saved["optimizers"], workspace.changes)
         step = saved["step"]
         position = saved["position"]
     kept = ema or model

@@ -172,7 +172,7 @@ def test_everything_is_due_at_its_own_steps_until_patience_ends(
     monkeypatch.setattr(Validation, "report", report)
     spy("build_model", note_seed)
     steps = spy("train_step", step)
-    speed_ups = spy("speed_up")
+    speed_ups = spy("for_training")
     drawings = spy("draw_samples") if name in ("stereo", "moge") else []
     batches = spy("draw_batch") if name in ("lbm", "pi3") else []
     samplings = spy("build_sampling") if name == "mvdiff" else []
@@ -192,7 +192,9 @@ def test_everything_is_due_at_its_own_steps_until_patience_ends(
     assert all(it.batch is steps[4].batches[-1] for it in batches)  # whose output the step returns
 
     (speed_up,) = speed_ups
-    assert speed_up.model is steps[0].net and speed_up.steps == 30
+    networks = (steps[0].net, steps[0].frozen) if name == "mvdiff" else steps[0].net
+    assert speed_up.model == networks and speed_up.steps == 30
+    assert speed_up.optimizers is steps[0].optimizers
     assert benchmarks == {name not in ("moge", "pi3")}  # the sizes of their batches vary
     log = runs.log_of(run)
     assert f"each of {'4 images' if name == 'pi3' else '2 samples'}" in log
@@ -201,7 +203,6 @@ def test_everything_is_due_at_its_own_steps_until_patience_ends(
         tags = {it.tag for event in events_in(run / "tb") for it in event.summary.value}
         assert "train/scene_VERTEX" in tags
     if name == "mvdiff":
-        assert speed_up.frozen is steps[0].frozen
         (exported,) = run.glob("pipeline/unet/*.safetensors")
         assert all((it == 1).all() for it in load_file(exported).values())
 
@@ -242,7 +243,6 @@ def test_a_run_in_float16_has_a_loss_scale_and_ends_with_its_schedule(
 
     monkeypatch.setattr(dist, "autocast_dtype", lambda amp, _: {"fp16": torch.float16}[amp])
     steps = spy("train_step", step)
-    speed_ups = spy("speed_up")
     for function in {"draw_batch", "draw_samples"} & vars(loop).keys():
         spy(function, lambda *_: 1 / 0)
     length, last = LENGTHS[name]
@@ -256,8 +256,6 @@ def test_a_run_in_float16_has_a_loss_scale_and_ends_with_its_schedule(
     assert steps_in(tmp_path / "run") == [last]
     other = {OF_WEIGHTS[name]: tmp_path / "other.pt"}
     assert "cannot change" in runs.script(*words(length | options | other), code=2)
-    if name == "lbm":
-        assert speed_ups[0].dtype == torch.float16  # of its CUDA graphs
     if name == "mvdiff":
         assert torch.float16 in {it.dtype for it in steps[0].frozen.parameters()}
     if SYSTEMS[name].ema:  # which a longer run may add

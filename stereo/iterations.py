@@ -1,12 +1,10 @@
-"""Applies torch.compile to the GRU refinement iterations of a training step, for `compile`.
+"""The GRU refinement iterations of a training step, in a form that torch.compile runs fast.
 
 Each iteration is two graphs, with the cost-volume gathers between them. The gathers stay eager:
 their backward pass accumulates into one gradient in place, which a graph would copy in every
-iteration. The graphs work for any image size. The features, the cost volume, the hourglass,
-validation and visualization run eagerly.
+iteration. The graphs work for any image size.
 """
 
-import math
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -15,32 +13,14 @@ import torch
 from torch import Tensor, nn
 from torch.func import functional_call
 
-from common.compiling import begin, is_wanted
-from common.log import Logger
-from common.options import Options
-
-from ..model import FoundationStereo, refine
-from ..nets.cost_volume import CostLookup, interpolate_planes, plane_index
-from ..nets.gru import ConvInParts
-from .activations import choose_checkpointing
+from .model import refine
+from .nets.cost_volume import CostLookup, interpolate_planes, plane_index
+from .nets.gru import ConvInParts
 
 _AUTOCAST_LAYERS = (nn.Conv2d, nn.ConvTranspose2d, nn.Linear, ConvInParts)
 
 
-def speed_up(model: FoundationStereo, cfg: Options, log: Logger, steps: float = math.inf) -> None:
-    """Decides `checkpointing: auto`, and compiles in place for a run of so many steps.
-
-    Call this on all ranks, after copying the model for an EMA, and before DDP.
-    """
-    choose_checkpointing(model, cfg, log)
-    if not (is_wanted(cfg, model, steps) and begin(cfg, log.text)):
-        return
-    any_size = len(cfg.data.image_sizes or []) != 1
-    model.compiled_iterations = partial(_iterations, any_size=any_size)
-    log.text("compile: on, for the GRU refinement iterations")
-
-
-def _iterations(
+def compiled_iterations(
     model: nn.Module,
     count: int,
     context: list[Tensor],
