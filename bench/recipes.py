@@ -32,7 +32,6 @@ from mvdiff.model import Frozen
 from mvdiff.nets.clip import CLIPVision
 from mvdiff.nets.diffusion import Diffusion
 from mvdiff.nets.vae import AutoencoderKL
-from mvdiff.weights import Networks
 from pi3.nets.segformer import SegFormer
 from pi3.training import preserve as pi3_preserve
 from pi3.training.pi3x_conditions import NAMES
@@ -274,7 +273,7 @@ def configured_step(
         describe_kernel(cfg.model.msda, device)
     getattr(train, "set_training_mode", lambda *_: model.train())(model, cfg)
     if compiling:
-        networks = Networks(model, options["frozen"]) if system == "mvdiff" else model
+        networks = (model, options["frozen"]) if system == "mvdiff" else model
         train.for_training(networks, [optimizer], cfg, log.text)
     net = train.distribute(model, cfg)
     options |= {"batches": [batch] * cfg.accumulation, "optimizers": [optimizer], "scaler": scaler}

@@ -31,7 +31,7 @@ _LARGE_LEVELS = 2  # they hold six sevenths of the features
 
 
 def for_training(
-    model: Networks,
+    model: tuple[UNet, Frozen],
     optimizers: Sequence[Optimizer],
     cfg: Options,
     say: Callable[[str], None],

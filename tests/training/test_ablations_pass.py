@@ -149,8 +149,8 @@ def test_an_arm_may_turn_off_what_the_shared_file_configures(
     shared, arm = (options_in(text, data) for text in columns)
     trainer = import_module(f"{name}.train")
 
-    def refuse_and_stop(cfg, rules):
-        refuse_idle(cfg, rules)
+    def refuse_and_stop(*arguments):
+        refuse_idle(*arguments)
         raise Started
 
     monkeypatch.setattr(trainer, "refuse_idle", refuse_and_stop)
