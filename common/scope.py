@@ -100,6 +100,12 @@ def set_variable(name: str, value: str) -> None:
         on_exit(os.environ.pop, name, None)
 
 
+def unset_variable(name: str) -> None:
+    """Remove an environment variable until the command ends."""
+    if name in os.environ:
+        on_exit(os.environ.update, {name: os.environ.pop(name)})
+
+
 def set_handler(number: int, handler: Any) -> None:
     """Handle a signal until the command ends. Python allows that only in the main thread."""
     if is_main_thread():

@@ -11,14 +11,14 @@ from collections.abc import Callable, Sequence
 import torch
 from torch.optim import Optimizer
 
-from common import dist
+from common import dist, scope
 from common.activations import has_room, is_automatic, is_within
 from common.compiling import begin, is_wanted
 from common.options import Options
 from common.ranks import gather
 
 from .model import LBM
-from .nets.captured import capture
+from .nets.captured import CapturedForward
 from .weights import round_weights, tell_kernel
 
 # Activations in 16 bits. Measured: 14.2 GiB for 4 clips of 24 frames of 512x384, with 256 points
@@ -90,7 +90,9 @@ def capture_step(
     video = torch.zeros(shape, dtype=torch.uint8, device=device)
     queries = torch.zeros(clips, points, 3, device=device)
     tracks = torch.zeros(clips, frames, points, 2, device=device)
-    capture(model, (video, queries, tracks), dtype)
+    model.forward = CapturedForward(model, (video, queries, tracks), dtype)
+    # A capture in inference frees cuBLAS's workspace, which these graphs write to
+    scope.unset_variable("TRAINERS3D_CUDA_GRAPHS")
 
 
 def may_recompute(cfg: Options) -> bool:

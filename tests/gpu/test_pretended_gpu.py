@@ -39,7 +39,7 @@ def test_the_tests_for_a_real_gpu_pass(file, name):
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("file", ["test_card.py", "test_speed.py"])
+@pytest.mark.parametrize("file", ["gpu/test_card.py", "gpu/test_speed.py", "lbm/test_captured.py"])
 def test_the_faults_and_fast_paths_of_a_real_gpu(file):
-    output = run("-m", "pytest", f"tests/gpu/{file}", "-n0", "-m", "gpu", gpu="h100")
+    output = run("-m", "pytest", f"tests/{file}", "-n0", "-m", "gpu", gpu="h100")
     assert " passed" in output and "skipped" not in output
