@@ -13,6 +13,7 @@ from torch.optim import Optimizer
 
 from common import dist, scope
 from common.activations import has_room, is_automatic, is_within
+from common.borrowed import move
 from common.compiling import begin, is_wanted
 from common.options import Options
 from common.ranks import gather
@@ -67,7 +68,7 @@ def for_inference(
         round_weights(model, dtype)
     if device.type == "cuda":
         tell_kernel("auto", device)
-    return model.to(device)
+    return move(model, device)
 
 
 def capture_step(

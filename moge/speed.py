@@ -15,6 +15,7 @@ from torch.optim import Optimizer
 
 from common import config
 from common.activations import has_room, is_automatic, is_within
+from common.borrowed import move
 from common.compiling import begin, is_wanted, use_dynamic_sizes
 from common.options import Options
 
@@ -62,7 +63,7 @@ def for_inference(
     """
     if dtype:
         round_weights(model, dtype)
-    return model.to(device)
+    return move(model, device)
 
 
 def activation_bytes(model: Any, cfg: Options) -> float | None:

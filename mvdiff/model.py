@@ -227,10 +227,13 @@ class Frozen(nn.Module):
         does what CLIP's linear layers add to: rounded too, it would triple the embedding's error.
         """
         self.dtype = dtype
-        linear = [part for part in self.image_encoder.modules() if isinstance(part, nn.Linear)]
-        for module in (self.vae.encoder, self.vae.quant_conv, *linear):
+        for module in self.rounded_parts():
             module.to(dtype or torch.float32)
         return self
+
+    def rounded_parts(self) -> list[nn.Module]:
+        linear = [part for part in self.image_encoder.modules() if isinstance(part, nn.Linear)]
+        return [self.vae.encoder, self.vae.quant_conv, *linear]
 
     def encode_condition(self, condition: Tensor, clip: Tensor) -> dict[str, Tensor]:
         """The input picture, condition (B, 3, H, W) in [-1, 1] and clip (B, 3, S, S) for its

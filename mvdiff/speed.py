@@ -14,6 +14,7 @@ from torch.optim import Optimizer
 
 from common import scope
 from common.activations import has_room, is_automatic
+from common.borrowed import end_loans, move
 from common.compiling import begin, is_wanted
 from common.gpu import set_tf32
 from common.options import Options
@@ -67,7 +68,9 @@ def for_inference(
         round_weights(unet, dtype)
         # For the float32 decoder, which is then as precise as the official one in fp16
         set_tf32(False, in_convolutions=not scoring)
-    return Networks(unet.to(device), frozen.cast(dtype).to(device))
+        for part in frozen.rounded_parts():
+            end_loans(part, dtype, device)
+    return Networks(move(unet, device), move(frozen.cast(dtype), device))
 
 
 def _compile_blocks(unet: Any, frozen: Frozen) -> None:

@@ -13,6 +13,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from common.activations import has_room, is_automatic, is_within
+from common.borrowed import move
 from common.compiling import begin, is_wanted, use_dynamic_sizes
 from common.gpu import set_tf32
 from common.options import Options
@@ -62,7 +63,7 @@ def for_inference(
         round_weights(model, dtype)
         # For Pi3X's heads, as in training and in the official code
         set_tf32(False, in_convolutions=not scoring)
-    return model.to(device)
+    return move(model, device)
 
 
 def transformer_blocks(model: nn.Module) -> list[nn.Module]:

@@ -12,6 +12,7 @@ import torch
 from torch.optim import Optimizer
 
 from common.activations import has_room, is_automatic, is_within
+from common.borrowed import move
 from common.compiling import begin, is_wanted
 from common.options import Options
 
@@ -56,7 +57,7 @@ def for_inference(
     """
     if dtype:
         round_weights(model, dtype)
-    return model.to(device)
+    return move(model, device)
 
 
 def activation_bytes(model: FoundationStereo, cfg: Options) -> float | None:

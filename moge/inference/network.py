@@ -7,6 +7,7 @@ from contextlib import contextmanager
 import torch
 
 from common import config, dist
+from common.borrowed import borrowing
 from common.errors import is_exhausted
 from common.tools.inference import add_device_options
 
@@ -33,7 +34,8 @@ def open_model(
     args: argparse.Namespace, device: torch.device, dtype: torch.dtype | None = None
 ) -> MoGe:
     """Loads the model that `args` selects, to run under autocast to `dtype`."""
-    return for_inference(load_model(args.checkpoint, version=args.version), device, dtype)
+    with borrowing():
+        return for_inference(load_model(args.checkpoint, version=args.version), device, dtype)
 
 
 def model_options(args: argparse.Namespace, device: torch.device) -> dict:

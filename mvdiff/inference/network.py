@@ -6,6 +6,7 @@ import numpy as np
 import torch
 
 from common import config, dist
+from common.borrowed import borrowing
 from common.settings import fill_in
 from common.tools.inference import add_device_options
 from common.weights import NAMES
@@ -39,9 +40,9 @@ def open_networks(
 
     scoring: for eval.py, see `for_inference`.
     """
-    networks = load_model(args.checkpoint, args.unet, "cpu")
     dtype = dist.inference_dtype(args.amp or ("on" if device.type == "cuda" else "off"), device)
-    networks = for_inference(networks, device, dtype, scoring)
+    with borrowing():
+        networks = for_inference(load_model(args.checkpoint, args.unet), device, dtype, scoring)
     size = args.resolution or networks.unet.sample_size * networks.frozen.vae.stride
     check_resolution(size, networks.frozen, "--resolution")
     return networks, size, dtype

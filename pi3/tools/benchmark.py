@@ -28,6 +28,7 @@ import torch.nn.functional as F
 from PIL import Image
 
 from common import config, dist
+from common.borrowed import borrowing
 from common.errors import NOT_FINITE
 from common.files.depth import read_npz
 from common.files.disk import safe_join
@@ -142,7 +143,8 @@ def main() -> None:
     frames = read_json(args.frames)
     if not isinstance(frames, dict) or not all(isinstance(each, list) for each in frames.values()):
         raise ValueError(f"{args.frames}: expected JSON {{scene: [number, ...]}}")
-    model = for_inference(load_model(args.checkpoint), device, dtype, scoring=True)
+    with borrowing():
+        model = for_inference(load_model(args.checkpoint), device, dtype, scoring=True)
 
     def score(scene: str) -> dict:
         return score_scene(model, safe_join(args.data, scene), frames[scene], args.side, dtype)

@@ -152,7 +152,7 @@ class DINOv2(nn.Module):
             nn.init.normal_(self.register_tokens, std=1e-6)
         for module in self.modules():
             if isinstance(module, nn.Linear):
-                nn.init.trunc_normal_(module.weight, std=0.02)
+                nn.init.normal_(module.weight, std=0.02)  # DINOv2 truncates at 100 sigma
                 nn.init.zeros_(module.bias)
 
     def interpolate_pos_embed(self, height: int, width: int) -> Tensor:
