@@ -118,13 +118,15 @@ def top_down(
     plan = np.stack([right, forward], 1)  # (3, 2)
     every = poses if truth is None else np.concatenate([truth, poses])
     places = every[:, :3, 3] @ plan
-    flat = points @ plan
+    flat = (plan.T @ points.T).T  # stored by columns, as NumPy is slow along an axis of 2
     low, high = places.min(0), places.max(0)
     if len(flat):
         distance = np.linalg.norm(flat - places.mean(0), axis=1)
-        near = flat[~(distance > 4 * np.median(distance))]  # a horizon would shrink all else
-        low = np.minimum(low, np.percentile(near, 2, axis=0))
-        high = np.maximum(high, np.percentile(near, 98, axis=0))
+        is_far = distance > 4 * np.median(distance)  # a horizon would shrink all else
+        near = flat.T.compress(~is_far, axis=1)
+        least, most = np.percentile(near, (2, 98), axis=1)
+        low = np.minimum(low, least)
+        high = np.maximum(high, most)
     span = max((1 + 3 * camera_size) * (high - low).max(), 1e-6)
 
     def pixels(places: np.ndarray) -> np.ndarray:
@@ -133,9 +135,13 @@ def top_down(
 
     image = np.full((size, size, 3), 255, np.uint8)
     x, y = np.rint(pixels(flat)).astype(int).T
-    inside = (x >= 0) & (x < size) & (y >= 0) & (y < size)
-    order = np.flatnonzero(inside)[np.argsort(points[inside] @ up)]  # the highest last, on top
-    image[y[order], x[order]] = colours[order]
+    inside = np.flatnonzero((x >= 0) & (x < size) & (y >= 0) & (y < size))
+    cells = (y * size + x)[inside]
+    heights = (points @ up)[inside]
+    highest = np.full(size * size, -np.inf, heights.dtype)
+    np.maximum.at(highest, cells, heights)
+    on_top = inside[heights == highest[cells]]
+    image[y[on_top], x[on_top]] = colours[on_top]
 
     if truth is not None and len(truth) == len(poses):  # a line from each camera to its true place
         for ends in np.rint(pixels(places)).astype(int).reshape(2, -1, 2).swapaxes(0, 1).tolist():

@@ -54,3 +54,11 @@ def test_pictures_with_other_columns_are_not_joined():
     with pytest.raises(ValueError, match="columns"):
         Sheet(draw.COLUMNS).join([narrow, wide])
     assert Sheet(draw.COLUMNS).join([wide, wide]).shape == (8, 163, 3)
+
+
+@pytest.mark.parametrize("order", [[0, 1, 2], [2, 0, 1], [1, 2, 0]])
+def test_the_map_shows_the_highest_of_the_points_at_one_place(order):
+    points = np.array([[1.0, 0.5, 2.0], [1.0, -0.5, 2.0], [1.0, 0.0, 2.0]])  # y points down
+    colours = np.uint8([[1, 2, 3], [4, 5, 6], [7, 8, 9]])
+    image = draw.top_down(np.eye(4)[None], points[order], colours[order])
+    assert [(image == colour).all(-1).sum() for colour in colours] == [0, 1, 0]

@@ -80,7 +80,8 @@ def test_normals_are_those_of_the_surface_in_the_world():
     pose = np.float32([[0, -1, 0, 5], [1, 0, 0, 6], [0, 0, 1, 7], [0, 0, 0, 1]])[None]
     keep = np.ones((1, 6, 8), bool)
     keep[0, 0, 1] = keep[0, 1, 0] = False  # the corner has no neighbours
-    normals = world_normals(local[0], keep[0], pose[0])
+    view = (torch.from_numpy(it[0]) for it in (local, keep, pose))
+    normals = world_normals(*view).numpy()[keep[0]]
     np.testing.assert_allclose(normals[1:] * 2**0.5, [[0, 1, -1]] * 45, atol=1e-5)
     np.testing.assert_allclose(normals[0] * 6**0.5, [-1, 1, -2], atol=1e-5)
 
