@@ -6,6 +6,7 @@ They assume moving cameras and scenes of a room's size in metres. For other data
 """
 
 import math
+from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import torch
@@ -16,6 +17,8 @@ from torch import Tensor
 THRESHOLDS = (5, 15, 30)  # degrees
 DEPTH = ("abs_rel", "sq_rel", "rmse", "log_rmse", "delta1", "delta2", "delta3")
 FITTED = 1_000_000  # pixels that scale and shift are fitted on, at most
+SAMPLED = 100_000  # points that stand for a larger reconstruction, except in benchmarks
+_BLOCK = 100_000  # pixels whose depth errors are computed at a time
 _PARALLAX = 1e-3  # baseline over distance: half a pixel at a focal length of 500
 _ROUNDING = 4e-6  # of a position in float32 or in a text file, relative to its coordinates
 
@@ -78,14 +81,14 @@ def umeyama(
     """scale, R (3, 3), t (3,) of the similarity target = scale * R source + t that fits points (n,
     3) best (Umeyama 1991). R is never a reflection. ValueError where there is no solution.
     """
-    source = source.astype(np.float64)
-    target = target.astype(np.float64)
+    source = source.astype(np.float64, order="F")  # NumPy is slow along an axis of 3
+    target = target.astype(np.float64, order="F")
     if len(source) < 3:
         raise ValueError(f"similarity alignment needs 3 or more point pairs, got {len(source)}")
     source_mean = source.mean(0)
     target_mean = target.mean(0)
-    source = source - source_mean
-    target = target - target_mean
+    source -= source_mean
+    target -= target_mean
     variance = np.square(source).sum() / len(source)
     if not variance > 0:
         raise ValueError("similarity alignment needs points that do not coincide")
@@ -132,14 +135,16 @@ def rms(values: np.ndarray) -> float:
     return float(np.sqrt(np.square(values).sum() / max(len(values), 1)))
 
 
-def _tree(points: np.ndarray) -> cKDTree:
+def _tree(points: np.ndarray | cKDTree) -> cKDTree:
     """A search tree. With SciPy's defaults, queries off the surface take up to 5 times as long."""
+    if isinstance(points, cKDTree):
+        return points
     return cKDTree(points, leafsize=32, balanced_tree=False, compact_nodes=False)
 
 
 def icp(
     source: np.ndarray,
-    target: np.ndarray,
+    target: np.ndarray | cKDTree,
     max_distance: float,
     max_iterations: int = 30,
     relative_fitness: float = 1e-6,
@@ -161,7 +166,8 @@ def icp(
         ended = changes[0] < relative_fitness and changes[1] < relative_rmse
         if ended or iteration == max_iterations or matched.sum() < 3:
             break
-        _, R, t = umeyama(points[matched], target[nearest[matched]], with_scale=False)
+        partners = tree.data.take(nearest[matched], 0)
+        _, R, t = umeyama(points.compress(matched, 0), partners, with_scale=False)
         points = points @ R.T + t
         motion = align_poses(motion[None], 1.0, R, t)[0]
     return motion, fitness, rmse
@@ -169,15 +175,22 @@ def icp(
 
 def estimate_normals(points: np.ndarray, neighbours: int = 30) -> np.ndarray:
     """Unit normals (n, 3), up to their sign: where the nearest points vary least."""
-    tree = _tree(points)
-    coordinates = np.ascontiguousarray(points.T)
-    normals = []
-    for part in np.array_split(points, len(points) // 200_000 + 1):
-        nearest = tree.query(part, k=min(neighbours, len(points)), workers=-1)[1]
-        near = coordinates.take(nearest, 1).swapaxes(0, 1)  # (n, 3, k)
-        near = near - near.mean(2, keepdims=True)
-        normals.append(np.linalg.eigh(near @ near.swapaxes(1, 2))[1][..., 0])
-    return np.concatenate(normals)
+    return _normals_at(points, _tree(points), neighbours)
+
+
+def _normals_at(places: np.ndarray, cloud: cKDTree, neighbours: int = 30) -> np.ndarray:
+    """`estimate_normals` of a cloud at some of its points (n, 3)."""
+
+    def normals_of(part: np.ndarray) -> np.ndarray:
+        _, nearest = cloud.query(part, k=min(neighbours, cloud.n))
+        near = cloud.data.take(nearest, 0).swapaxes(1, 2).copy()  # (n, 3, k)
+        near -= near.mean(2, keepdims=True)
+        _, axes = np.linalg.eigh(near @ near.swapaxes(1, 2))
+        return axes[..., 0]
+
+    parts = np.array_split(places, len(places) // 5000 + 1)
+    with ThreadPoolExecutor() as pool:
+        return np.concatenate(list(pool.map(normals_of, parts)))
 
 
 def reconstruction_errors(
@@ -188,14 +201,36 @@ def reconstruction_errors(
     acc: mean distance of a predicted point to the nearest true one; comp: of a true point to the
     nearest predicted one. nc1, nc2: mean |cosine| of their normals, nc: of both. NAME_med: medians.
     """
-    to_truth, nearest_true = _tree(truth).query(pred, workers=-1)
-    to_pred, nearest_pred = _tree(pred).query(truth, workers=-1)
-    values = {
-        "acc": to_truth,
-        "nc1": np.abs((pred_normals * true_normals[nearest_true]).sum(1)),
-        "comp": to_pred,
-        "nc2": np.abs((true_normals * pred_normals[nearest_pred]).sum(1)),
-    }
+    acc, nearest_true = _tree(truth).query(pred, workers=-1)
+    comp, nearest_pred = _tree(pred).query(truth, workers=-1)
+    nc1 = _consistency(pred_normals, true_normals[nearest_true])
+    nc2 = _consistency(true_normals, pred_normals[nearest_pred])
+    return _averages({"acc": acc, "nc1": nc1, "comp": comp, "nc2": nc2})
+
+
+def _sampled_errors(pred: cKDTree, truth: cKDTree, sample: np.ndarray) -> dict[str, float]:
+    """`reconstruction_errors` of the points with the indices `sample` in both clouds. Neighbours
+    are found among all points: thinning the clouds would add their spacing to the distances.
+    """
+
+    def compare(cloud: cKDTree, other: cKDTree) -> tuple[np.ndarray, np.ndarray]:
+        points = cloud.data[sample]
+        distance, nearest = other.query(points, workers=-1)
+        normals = _normals_at(points, cloud)
+        other_normals = _normals_at(other.data[nearest], other)
+        return distance, _consistency(normals, other_normals)
+
+    acc, nc1 = compare(pred, truth)
+    comp, nc2 = compare(truth, pred)
+    return _averages({"acc": acc, "nc1": nc1, "comp": comp, "nc2": nc2})
+
+
+def _consistency(normals: np.ndarray, others: np.ndarray) -> np.ndarray:
+    return np.abs((normals * others).sum(1))
+
+
+def _averages(values: dict[str, np.ndarray]) -> dict[str, float]:
+    """The scores of `reconstruction_errors` from each point's acc, comp, nc1 and nc2."""
     result = {name: float(np.mean(value)) for name, value in values.items()}
     result |= {f"{name}_med": float(np.median(value)) for name, value in values.items()}
     result["nc"] = (result["nc1"] + result["nc2"]) / 2
@@ -203,28 +238,41 @@ def reconstruction_errors(
     return result
 
 
+def random_sample(total: int, count: int) -> np.ndarray:
+    """`count` different indices below `total`, in rising order, and the same in each call."""
+    return np.sort(np.random.default_rng(0).choice(total, count, replace=False))
+
+
 def evaluate_reconstruction(
-    pred: np.ndarray, truth: np.ndarray, max_distance: float = 0.1
+    pred: np.ndarray, truth: np.ndarray, max_distance: float = 0.1, most: int | None = None
 ) -> dict[str, float]:
-    """All steps for corresponding points (n, 3): similarity, ICP, errors. max_distance: DTU 100."""
+    """All steps for corresponding points (n, 3): similarity, ICP, errors. max_distance: DTU 100.
+
+    most: of more points than this, ICP and the errors take a `random_sample` of that size, which is
+    returned as "sampled_points". The official code takes all points.
+    """
     scale, R, t = umeyama(pred, truth)
     pred = scale * pred.astype(np.float64) @ R.T + t
-    motion, _, _ = icp(pred, truth, max_distance)
+    sample = random_sample(len(pred), most) if most and len(pred) > most else None
+    true_tree = _tree(truth)
+    motion, _, _ = icp(pred if sample is None else pred[sample], true_tree, max_distance)
     pred = pred @ motion[:3, :3].T + motion[:3, 3]
-    return reconstruction_errors(pred, truth, estimate_normals(pred), estimate_normals(truth))
+    if sample is None:
+        return reconstruction_errors(pred, truth, estimate_normals(pred), estimate_normals(truth))
+    return _sampled_errors(_tree(pred), true_tree, sample) | {"sampled_points": len(sample)}
 
 
 def reconstruction_in_any_unit(
-    pred: np.ndarray, truth: np.ndarray, share: float = 0.1
+    pred: np.ndarray, truth: np.ndarray, share: float = 0.1, most: int | None = None
 ) -> dict[str, float]:
     """`evaluate_reconstruction`, where ICP reaches this share of the true points' mean distance
     from their centre. Distances are returned in the unit of the ground truth.
     """
-    if len(truth) < 3 or not np.ptp(truth, axis=0).any():
+    if len(truth) < 3 or (truth == truth[0]).all():
         raise ValueError("it needs at least 3 distinct ground-truth points")
     truth = truth - truth.mean(0, dtype=np.float64)
     spread = float(np.linalg.norm(truth, axis=1).mean())
-    errors = evaluate_reconstruction(pred, truth / spread, share)
+    errors = evaluate_reconstruction(pred, truth / spread, share, most)
     return errors | {name: spread * errors[name] for name in ("acc", "acc_med", "comp", "comp_med")}
 
 
@@ -256,7 +304,7 @@ def align_depth(
     if method == "metric":
         return 1.0, 0.0
     if method == "lstsq":
-        return tuple(np.polyfit(pred, truth, 1).tolist())
+        return tuple(np.polyfit(pred.astype(np.float64), truth.astype(np.float64), 1).tolist())
     pred = torch.from_numpy(pred).float()
     truth = torch.from_numpy(truth).float()
     if method == "median":  # of an even number of values the lower one in the middle
@@ -302,7 +350,8 @@ def _least_absolute(
     values. The best shift for a scale is a median, and what remains is convex in the scale.
     """
     step = math.ceil(len(truth) / most) if most else 1
-    pred, truth = pred[::step], truth[::step]
+    pred = pred[::step].astype(np.float64)
+    truth = truth[::step].astype(np.float64)
     shift_of = lambda values: float(np.median(values)) if with_shift else 0.0
     cost = lambda values: float(np.abs(values - shift_of(values)).mean())
     scale = 0.0
@@ -331,24 +380,35 @@ def depth_errors(
     valid = (truth > 0) & (truth < (max_depth or math.inf))
     if not valid.any():
         raise ValueError("no valid depth")
-    pred = pred[valid].astype(np.float64)
-    truth = truth[valid].astype(np.float64)
+    pred = pred[valid]
+    truth = truth[valid]
     if exact and method in ("l1_scale", "l1_scale_shift"):
         scale, shift = _least_absolute(pred, truth, method == "l1_scale_shift", most)
     else:
         scale, shift = align_depth(pred, truth, method, lr, most)
-    pred = np.minimum(scale * pred + shift, clip or math.inf)
-    nearest = 1e-5 * (truth.min() if exact else 1.0)
+    nearest = 1e-5 * (float(truth.min()) if exact else 1.0)
+    sums = np.zeros(len(DEPTH))
+    for start in range(0, len(truth), _BLOCK):  # at once, a video's pixels would take gigabytes
+        block = slice(start, start + _BLOCK)
+        aligned = np.minimum(scale * pred[block].astype(np.float64) + shift, clip or math.inf)
+        sums += _depth_sums(aligned, truth[block].astype(np.float64), nearest)
+    errors = dict(zip(DEPTH, (sums / len(truth)).tolist(), strict=True))
+    roots = {name: math.sqrt(errors[name]) for name in ("rmse", "log_rmse")}
+    return errors | roots | {"valid_pixels": len(truth)}
+
+
+def _depth_sums(pred: np.ndarray, truth: np.ndarray, nearest: float) -> list[float]:
+    """The sums over pixels (n,) that give the errors of DEPTH, in that order."""
     in_front = np.maximum(pred, nearest)  # what lies behind the camera is wrong at any threshold
     ratio = np.maximum(in_front / truth, truth / in_front)
     error = pred - truth
-    return {
-        "abs_rel": float(np.mean(np.abs(error) / truth)),
-        "sq_rel": float(np.mean(error**2 / truth)),
-        "rmse": rms(error),
-        "log_rmse": rms(np.log(in_front) - np.log(truth)),
-        "delta1": float(np.mean(ratio < 1.25)),
-        "delta2": float(np.mean(ratio < 1.25**2)),
-        "delta3": float(np.mean(ratio < 1.25**3)),
-        "valid_pixels": int(valid.sum()),
+    terms = {
+        "abs_rel": np.abs(error) / truth,
+        "sq_rel": error**2 / truth,
+        "rmse": error**2,
+        "log_rmse": (np.log(in_front) - np.log(truth)) ** 2,
+        "delta1": ratio < 1.25,
+        "delta2": ratio < 1.25**2,
+        "delta3": ratio < 1.25**3,
     }
+    return [float(terms[name].sum()) for name in DEPTH]

@@ -111,9 +111,11 @@ def test_re10k_without_its_list(evaluate, download, tmp_path):
 
 
 @pytest.mark.expensive
-def test_points_of_eth3d(evaluate):
+def test_points_of_eth3d(evaluate, monkeypatch):
     """The official scores check this benchmark only to 3 %."""
+    monkeypatch.setattr(metrics, "SAMPLED", 100)
     perfect = evaluate("eth3d")
+    assert "sampled_points" not in perfect.scores
     assert perfect.passes == [[0, 5]]
     assert max(perfect.scores["acc"], perfect.scores["comp"]) < 1e-5
     assert perfect.scores["nc"] > 0.999

@@ -197,6 +197,16 @@ def test_the_published_alignment_is_used_where_it_is_asked_for(score_room):
 
 
 @pytest.mark.expensive
+def test_the_results_tell_if_points_were_sampled(score_room, monkeypatch):
+    whole = score_room(Change(), "--width", 112, is_exact=False)[0]
+    monkeypatch.setattr(evaluation.metrics, "SAMPLED", 1000)
+    sampled = score_room(Change(), "--width", 112, is_exact=False)[0]
+    assert "sampled_points" not in whole and sampled["sampled_points"] == 1000
+    assert sampled["acc"] != whole["acc"]
+    assert sampled["point_error"] == whole["point_error"]
+
+
+@pytest.mark.expensive
 def test_ignored_depth_and_frames_are_counted(score_room):
     _, _, screen = score_room(Change(), "--width", 112, "--max_depth", 3, "--max_frames", 3)
     share = np.mean([frame.depth >= 3 for frame in invariances.views(Change(), 4)[:3]])

@@ -15,7 +15,7 @@ from runs import script
 from scipy.spatial.transform import Rotation
 
 from pi3 import baselines, metrics
-from pi3.training.validation import sample_scores, summary
+from pi3.training.validation import point_pairs, sample_scores, summary
 from synth import pi3 as pi3_scenes
 from synth.scene import render
 
@@ -96,6 +96,38 @@ def test_reconstruction_of_a_moved_surface_is_perfect():
     assert math.isnan(metrics.point_error(surface[:2], surface[:2]))
 
 
+def test_a_sample_of_points_is_scored_against_the_whole_clouds():
+    rng = np.random.default_rng(0)
+    x, y = rng.uniform(-1, 1, (2, 8000))
+    surface = np.stack([x, y, 0.4 * np.sin(2 * x) * y], 1)
+    pred = surface + 0.02 * rng.standard_normal(surface.shape)
+    whole = metrics.evaluate_reconstruction(pred, surface)
+    sampled = metrics.evaluate_reconstruction(pred, surface, most=2000)
+    assert sampled == metrics.evaluate_reconstruction(pred, surface, most=2000)
+    assert sampled.pop("sampled_points") == 2000
+    assert sampled == pytest.approx(whole, rel=0.04)
+    assert sampled["nc"] == pytest.approx(whole["nc"], abs=0.002)
+    thinned = metrics.evaluate_reconstruction(pred[:2000], surface[:2000])
+    assert thinned["acc"] > 1.15 * whole["acc"]
+    assert metrics.evaluate_reconstruction(pred, surface, most=8000) == whole
+
+
+def test_a_far_point_is_pulled_towards_its_own_camera():
+    poses = np.stack([np.eye(4)] * 2)
+    poses[1, 0, 3] = 5
+    local = np.tile([0.0, 0.0, 1.0], (2, 2, 3, 1))
+    mask = np.ones((2, 2, 3), bool)
+    mask[0, 0] = False
+    places = poses[:, None, None, :3, 3]
+    truth = {"mask": mask, "depth": np.ones((2, 2, 3)), "points": local + places}
+    local[1, 0, 0, 2] = 100
+    out = {"camera_poses": poses, "local_points": local, "points": local + places}
+    points, expected = point_pairs(out, truth, published=False)
+    expected[3] = 5, 0, 2
+    np.testing.assert_allclose(points, expected)
+    assert out["points"][1, 0, 0, 2] == 100
+
+
 @pytest.mark.expensive
 def test_depth_alignments():
     rng = np.random.default_rng(0)
@@ -135,6 +167,15 @@ def test_depth_is_aligned_as_by_the_official_loop():
         adam.step()
     got = metrics.align_depth(pred, truth, "l1_scale_shift", 1e-3)
     assert got == pytest.approx((scale.item(), shift.item()), rel=1e-5)
+
+
+def test_depth_errors_count_every_pixel_of_large_maps():
+    truth = np.full(250_000, 2, np.float32)
+    pred = truth.copy()
+    pred[-62_500:] = 3  # a quarter
+    expected = {"abs_rel": 0.125, "sq_rel": 0.125, "rmse": 0.5, "log_rmse": math.log(1.5) / 2}
+    expected |= {"delta1": 0.75, "delta2": 1, "delta3": 1, "valid_pixels": 250_000}
+    assert metrics.depth_errors(pred, truth, "metric") == pytest.approx(expected, rel=1e-12)
 
 
 def test_scale_and_shift_can_be_fitted_on_all_pixels():
