@@ -58,7 +58,7 @@ def evaluate(download, tmp_path, monkeypatch, capsys):
             return {"camera_poses": poses, "local_points": local, "points": points}
 
         monkeypatch.setattr(evaluation, "predict_scene", predict_scene)
-        monkeypatch.setattr(evaluation, "load_model", lambda *arguments: None)
+        monkeypatch.setattr(evaluation, "load_model", lambda *arguments: nn.Identity())
         monkeypatch.setattr(evaluation.agreement, "check", None)  # never called
         out = tmp_path / "scores.json"
         words = ["--benchmark", name, "--data", data or download(name), "--out", out, *words]
