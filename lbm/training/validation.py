@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Callable
+from contextlib import closing
 
 import numpy as np
 import torch
@@ -116,33 +117,41 @@ def score(
     frames, seconds = 0, 0.0
     first, videos = held_out.rank_share(root, dataset, query_mode, limit, channels)
     total = (limit or count_videos(root, dataset)) // dist.world_size()
-    for name, sample in progress_bar(videos, "evaluate", total, unit="video", disable=not bar):
-        if name in getattr(root, "left_out", ()):
-            continue
-        watch.at(len(rows), f"evaluate {name}")
-        start = time.perf_counter()
-        points, visible = track(sample["video"], sample["queries"][:, [0, 2, 1]])
-        seconds += time.perf_counter() - start
-        frames += len(sample["video"])
-        place = first + len(rows)
-        if place < drawn:
-            pictures[place] = held_out_row(sample, points, visible)
-            names[place] = str(name)
-        truth = sample["tracks"], sample["visible"], sample["queries"]
-        result = video_metrics(points, visible, *truth, query_mode, sample["known"])
-        row = {"video": name, "points": len(sample["queries"])}
-        row |= {key: 100 * result[key] for key in REPORTED}
-        if unknown := int((~sample["known"]).sum()):
-            row["unknown"] = 100 * unknown / sample["known"].size
-        counts = np.arange(len(points))[:, None] > sample["queries"][:, 0]
-        counts |= query_mode == "strided"
-        if not np.isfinite(points[counts & (visible | sample["visible"])]).all():
-            row["failed"] = NOT_FINITE
-        rows.append(row | {"error": result["error"]})
+    with closing(videos):
+        for name, sample in progress_bar(videos, "evaluate", total, unit="video", disable=not bar):
+            if name in getattr(root, "left_out", ()):
+                continue
+            watch.at(len(rows), f"evaluate {name}")
+            start = time.perf_counter()
+            points, visible = track(sample["video"], sample["queries"][:, [0, 2, 1]])
+            seconds += time.perf_counter() - start
+            frames += len(sample["video"])
+            place = first + len(rows)
+            if place < drawn:
+                pictures[place] = held_out_row(sample, points, visible)
+                names[place] = str(name)
+            rows.append({"video": name} | _scores_of(sample, points, visible, query_mode))
     rows = [row for part in dist.gather(rows) for row in part]
     total = dist.all_sum({"frames": frames, "seconds": seconds})
     means = summary(rows) | {"fps": total["frames"] / max(total["seconds"], 1e-9)}
     return Result(means, {row["video"]: row for row in rows}, pictures, names)
+
+
+def _scores_of(
+    sample: dict[str, np.ndarray], points: np.ndarray, visible: np.ndarray, query_mode: str
+) -> dict[str, float | str]:
+    """A video's row, for what a `Tracker` has returned."""
+    truth = sample["tracks"], sample["visible"], sample["queries"]
+    result = video_metrics(points, visible, *truth, query_mode, sample["known"])
+    row: dict[str, float | str] = {"points": len(sample["queries"])}
+    row |= {key: 100 * result[key] for key in REPORTED}
+    if unknown := int((~sample["known"]).sum()):
+        row["unknown"] = 100 * unknown / sample["known"].size
+    counts = np.arange(len(points))[:, None] > sample["queries"][:, 0]
+    counts |= query_mode == "strided"
+    if not np.isfinite(points[counts & (visible | sample["visible"])]).all():
+        row["failed"] = NOT_FINITE
+    return row | {"error": result["error"]}
 
 
 def validate(track: Tracker | LBM, root: str, cfg: Options, drawn: int = 0) -> Result:

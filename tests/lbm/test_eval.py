@@ -6,6 +6,7 @@ import math
 import pickle
 import re
 import shutil
+import threading
 from types import SimpleNamespace
 
 import invariances
@@ -22,7 +23,7 @@ from tiny_lbm import small
 
 from common.tools.results import Benchmark, read_protocols
 from lbm import eval as evaluation
-from lbm import infer
+from lbm import held_out, infer, readers
 from lbm.eval import both_ways, score, tracker
 from lbm.metrics import REPORTED
 from lbm.model import LBM
@@ -34,6 +35,40 @@ def element(frames=4, points=3, seed=0) -> dict:
     video = rng.integers(0, 256, (frames, 32, 48, 3), dtype=np.uint8)
     places, occluded = rng.random((points, frames, 2)), np.zeros((points, frames), bool)
     return {"video": video, "points": places, "occluded": occluded}
+
+
+@pytest.mark.parametrize("cores", [1, 3])
+def test_the_next_video_is_read_while_one_is_tracked(cores, tmp_path, monkeypatch):
+    videos = {"a": element(9), "b": element(9, seed=1)}
+    (tmp_path / "tapvid_davis.pkl").write_bytes(pickle.dumps(videos))
+    expected = [readers.make_sample(it)["video"] for it in videos.values()]
+    made = threading.Semaphore(0)
+    tracked = []
+
+    def make_sample(*arguments, original=readers.make_sample):
+        made.release()
+        return original(*arguments)
+
+    def track(video, queries):
+        if not tracked:
+            assert all(made.acquire(timeout=30) for _ in videos)
+        tracked.append(video)
+        return evaluation.baselines.still(video, queries)
+
+    monkeypatch.setattr(readers, "make_sample", make_sample)
+    monkeypatch.setattr(held_out, "spare_cores", lambda: cores)
+    assert list(score(track, str(tmp_path), "davis").samples) == ["a", "b"]
+    assert np.array_equal(tracked, expected)
+
+
+def test_a_failing_tracker_leaves_no_thread(tmp_path):
+    videos = {name: element() for name in "abcde"}
+    (tmp_path / "tapvid_davis.pkl").write_bytes(pickle.dumps(videos))
+    before = set(threading.enumerate())
+    with pytest.raises(ZeroDivisionError) as _kept:  # the traceback keeps the reading open
+        score(lambda *_: 1 / 0, str(tmp_path), "davis")
+    new = set(threading.enumerate()) - before
+    assert not [it for it in new if not it.daemon]  # tqdm's monitor is a daemon
 
 
 @pytest.mark.expensive

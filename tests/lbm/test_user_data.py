@@ -23,6 +23,7 @@ from lbm.user_data import ClassClips
 from lbm.weights import load_model
 
 MY_DATA = '''
+import sqlite3
 import cv2, numpy as np, torch
 
 class Clips:
@@ -52,6 +53,14 @@ class Labelled(Clips):
 class Others(Clips):
     def __getitem__(self, i):
         return super().__getitem__(i + 4)
+
+class InDatabase(Clips):
+    def __init__(self):
+        self.database = sqlite3.connect(":memory:")
+
+    def __getitem__(self, i):
+        (number,) = self.database.execute("SELECT ?", (int(i),)).fetchone()
+        return super().__getitem__(number)
 
 class Million(Clips):
     def __len__(self):
@@ -291,6 +300,11 @@ def test_the_data_tool_checks_a_class_and_refuses_what_is_for_files(mine, tmp_pa
     for command in (["prepare"], ["index"], ["pack", tmp_path], ["convert", tmp_path]):
         output = script("lbm/tools/data.py", command[0], f"{mine}:Clips", *command[1:], code=2)
         assert command[0] in output and "my_data.py:Clips" in output
+
+
+def test_a_class_that_is_bound_to_its_thread_is_scored(mine):
+    scored = evaluation.score(evaluation.baselines.still, f"{mine}:InDatabase", "davis")
+    assert len(scored.samples) == 4
 
 
 @pytest.mark.expensive
