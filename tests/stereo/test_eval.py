@@ -3,7 +3,8 @@
 import json
 import re
 import shutil
-from functools import cache
+import threading
+from functools import cache, partial
 from pathlib import Path
 
 import cv2
@@ -24,10 +25,11 @@ from stereo_pairs import pairs as pairs
 from stereo_pairs import three as three
 from stereo_trees import put
 
+from common.files import storage
 from stereo import eval, infer
 from stereo.codec import encode_pfm
 from stereo.inference import network
-from stereo.readers import read_views
+from stereo.readers import list_pairs, read_views
 from stereo.training import validation
 from stereo.weights import load_model
 
@@ -89,6 +91,43 @@ def test_eval_excludes_a_damaged_pair_but_none_for_an_io_error(three, tmp_path, 
     with pytest.raises(ValueError, match="2 of 3"):
         call(eval.main, *words, "--exclude", tmp_path / "bad.txt", "--exclude_above", 100)
     assert (tmp_path / "bad.txt").read_text() == "0002\n"
+
+
+def test_only_the_network_runs_in_the_main_thread(three, monkeypatch):
+    in_main = []
+
+    def watched(name, function):
+        def run(*arguments):
+            in_main.append((name, threading.current_thread() is threading.main_thread()))
+            return function(*arguments)
+
+        return run
+
+    match = lambda model, left, *rest: np.ones(left.shape[:2], np.float32)
+    monkeypatch.setattr(network, "match", watched("network", match))
+    monkeypatch.setattr(network, "find_points", watched("sift", network.find_points))
+    monkeypatch.setattr(validation, "read_views", watched("read", read_views))
+    monkeypatch.setattr(eval.baselines, "refine", watched("refine", eval.baselines.refine))
+    run = eval.predictor(load_model("small"), scale=None, refined=True)
+    scored = eval.score(run, list_pairs(three))
+    assert [row["pair"] for row in scored["per_pair"]] == ["0000", "0001", "0002"]
+    each = [("read", False), ("sift", False), ("network", True), ("refine", False)]
+    assert sorted(in_main) == sorted(3 * each)
+
+
+def test_a_validation_waits_for_its_folder_in_the_main_thread(three, monkeypatch):
+    pairs = list_pairs(three)
+    away = three.rename(three.with_name("away"))
+
+    def wait_for(root):
+        assert threading.current_thread() is threading.main_thread()
+        if away.exists():
+            away.rename(root)
+
+    monkeypatch.setattr(storage, "wait_for", wait_for)
+    read = partial(validation.read_scored, mask="all", max_disparity=np.inf)
+    scored = validation.score_pairs(lambda left, right, truth: truth, pairs, read, root=str(three))
+    assert (scored["images"], scored["unreadable"]) == (3, {})
 
 
 # ------------------------------------------------------------------------------ Scene Flow

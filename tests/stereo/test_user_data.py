@@ -13,13 +13,15 @@ from common import data
 from common.files.images import read_image, write_image
 from stereo import augment, loss, model
 from stereo.dataset import AUGMENTATIONS, StereoDataset, StereoSet
-from stereo.eval import predictor
+from stereo.eval import predictor, score
 from stereo.readers import list_pairs, read_further, read_truth
 from stereo.weights import load_model
 
 pytestmark = pytest.mark.usefixtures("run_opencv_once")
 
 SOURCE = '''
+import sqlite3
+
 import cv2
 import numpy as np
 import torch
@@ -109,6 +111,15 @@ class Million(Pairs):
 class Damaged(Pairs):
     def __getitem__(self, i):
         return super().__getitem__(i) if i != 1 else 1 / 0
+
+
+class InDatabase(Pairs):
+    def __init__(self):
+        self.database = sqlite3.connect(":memory:")
+
+    def __getitem__(self, i):
+        (number,) = self.database.execute("SELECT ?", (int(i),)).fetchone()
+        return super().__getitem__(number)
 
 
 class HeldOut(Labelled):
@@ -389,3 +400,8 @@ def test_a_million_items_are_not_read(file):
     assert "1000000 pairs" in str(dataset.sets[0])
     assert data.stack([dataset.read(0)])["disparity"].shape == (1, 64, 64)
     assert dataset[999_999]["left_image"].shape == (3, 64, 64)
+
+
+def test_a_class_that_is_bound_to_its_thread_is_scored(file):
+    scored = score(lambda left, right, truth: truth + 1, list_pairs(f"{file}:InDatabase"))
+    assert [row["epe"] for row in scored["per_pair"]] == [1, 1, 1, 1]
