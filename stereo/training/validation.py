@@ -47,7 +47,6 @@ class _Work:
     is_read: bool = False
     farthest: float = 0.0  # see `Predictor.farthest_match`
     disparity: np.ndarray | None = None
-    seconds: float = 0.0  # of the method, in all threads
 
 
 def with_further(run: Callable[..., np.ndarray], further: dict) -> Method:
@@ -83,8 +82,8 @@ def score_pairs(
     root: str | None = None,
 ) -> dict:
     """Metrics of a method over pairs, which the ranks share: those of `metrics.summary`, "seconds"
-    for a pair, "per_pair", a row for each with ground truth, and "unreadable", {name: reason}.
-    A method with an argument `further` gets the further keys of each pair.
+    for a pair from its files to its scores, "per_pair", a row for each with ground truth, and
+    "unreadable", {name: reason}. A method with an argument `further` gets each pair's further keys.
 
     read(pair): called in other threads, except for the pairs of a user's class.
     write(pair, left, truth, disparity): called for each pair of this rank.
@@ -93,7 +92,7 @@ def score_pairs(
     root: the folder of the pairs. If given, an unreadable pair is tried again once that is there.
     """
     rows, unreadable = [], {}
-    seconds = 0.0
+    start = time.perf_counter()
     mine = pairs[dist.rank() :: dist.world_size()]
     prepare = partial(_prepare, run, read)
     prepared = in_threads(prepare, _begun(mine, read), threads)
@@ -108,7 +107,6 @@ def score_pairs(
             if work.scored is None or work.disparity is None:
                 continue
             left, _, truth, counts = work.scored
-            seconds += work.seconds
             row = {"pair": pair.name, "largest_disparity": float(truth[counts].max())}
             if reach < math.inf:
                 row["beyond_reach"] = int((truth[counts] >= reach).sum())
@@ -117,7 +115,7 @@ def score_pairs(
             if write:
                 write(pair, left, truth, disparity)
             rows.append(row | _scores_of(disparity, truth, counts, device))
-    seconds /= max(len(rows), 1)
+    seconds = (time.perf_counter() - start) / max(len(rows), 1)
     rows = [row for part in dist.gather(rows) for row in part]
     unreadable = dict(item for part in dist.gather(unreadable) for item in part.items())
     return summary(rows) | {"seconds": seconds, "per_pair": rows, "unreadable": unreadable}
@@ -150,9 +148,7 @@ def _prepare(run: Method, read: Callable[[Pair], Scored], work: _Work) -> _Work:
         _read(read, work)
     if work.scored and isinstance(run, Predictor):
         left, right, _, _ = work.scored
-        start = time.perf_counter()
         work.farthest = run.farthest_match(left, right)
-        work.seconds += time.perf_counter() - start
     return work
 
 
@@ -175,12 +171,10 @@ def _predicted(run: Method, prepared: Iterable[_Work]) -> Iterator[_Work]:
         if work.scored:
             left, right, truth, _ = work.scored
             maps, others = read_further(work.pair)
-            start = time.perf_counter()
             if isinstance(run, Predictor):
                 work.disparity = run.predict(left, right, work.farthest, maps | others)
             else:
                 work.disparity = with_further(run, maps | others)(left, right, truth)
-            work.seconds += time.perf_counter() - start
         yield work
 
 
@@ -188,9 +182,7 @@ def _finish(run: Method, work: _Work) -> _Work:
     """What a pair needs after the network."""
     if work.scored and work.disparity is not None and isinstance(run, Predictor):
         left, right, _, _ = work.scored
-        start = time.perf_counter()
         work.disparity = run.finish(left, right, work.disparity)
-        work.seconds += time.perf_counter() - start
     return work
 
 
@@ -209,7 +201,7 @@ def _scores_of(
     scores = metrics(*maps)
     values = torch.stack(list(scores.values())).tolist()  # waits for the device only once
     row: dict[str, float | str] = dict(zip(scores, values, strict=True))
-    if not math.isfinite(row["epe"]):
+    if not math.isfinite(float(row["epe"])):
         row["failed"] = NOT_FINITE
     return row | {"pixels": int(counts.sum())}
 
