@@ -6,12 +6,17 @@ anchors follow from one sort of the residuals per axis. So each trial scale give
 cost and a slope, and two slopes of opposite sign give a lower bound on that anchor's cost.
 """
 
+import math
+
 import torch
 from torch import Tensor
 
 TRIES = 40  # maximum number of trial scales
 EXACT = 1e-9  # relative cost differences below this are ignored
 ROUNDING = 1e-12  # rounding tolerance, as a fraction of the cost at scale 0
+# On a GPU a trial costs some hundred launches and a wait, and the last few anchors take most of the
+# trials. So it stops once the remaining anchors have so many terms, which it solves in one pass
+GPU_TERMS = 2**21
 
 
 def possible_anchors(
@@ -19,7 +24,7 @@ def possible_anchors(
 ) -> Tensor:
     """Returns a mask (M, n) of the points that may be the anchor with the lowest alignment cost.
 
-    One or a few of the n points remain in each of the M alignment problems.
+    One or a few of the n points remain in each of the M alignment problems; on a GPU, more.
     points, target: (M, C, n); weight: (M, n). The best scale is within `reach` of `scale`, (M,).
     """
     points, target, weight = points.double(), target.double(), weight.double()
@@ -31,6 +36,9 @@ def possible_anchors(
     right = torch.full_like(left, torch.inf)
     least = torch.full_like(rounding, torch.inf)
     best = torch.zeros_like(least, dtype=torch.int64)
+    few_enough = len(points)
+    if points.is_cuda:
+        few_enough = max(few_enough, GPU_TERMS // math.prod(points.shape[1:]))
     now = scale - reach
     for number in range(TRIES):
         cost, slope = costs_at(points, target, weight, shifted, now)
@@ -49,7 +57,7 @@ def possible_anchors(
         if number < 2:
             now = scale + (1 - number) * reach
             continue
-        if possible.sum() <= len(possible):
+        if possible.sum() <= few_enough:
             break
         next_one = torch.where(possible, bound, torch.inf).argmin(1, keepdim=True)
         now = lowest.gather(1, next_one)[:, 0]

@@ -128,8 +128,8 @@ def test_a_constant_is_aligned_to_the_weighted_median(value, trunc, best):
 @pytest.mark.gpu
 def test_cuda_agrees():
     p, g, w = problems("outliers", 64, 64)
-    for shifted in (1, 3):
-        known = cost(p, g, w, *align_scale_shift(p, g, w, 1.0, shifted), 1.0)
-        s, t = align_scale_shift(p.cuda(), g.cuda(), w.cuda(), 1.0, shifted)
-        found = cost(p, g, w, s.cpu(), t.cpu(), 1.0)
+    for trunc, shifted in ((1.0, 1), (1.0, 3), (None, 1), (None, 3)):
+        known = cost(p, g, w, *align_scale_shift(p, g, w, trunc, shifted), trunc)
+        s, t = align_scale_shift(p.cuda(), g.cuda(), w.cuda(), trunc, shifted)
+        found = cost(p, g, w, s.cpu(), t.cpu(), trunc)
         torch.testing.assert_close(found, known, rtol=1e-5, atol=1e-5)
