@@ -4,8 +4,9 @@ import math
 import sys
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterable
-from contextlib import suppress
+from collections.abc import Callable, Generator, Iterable, Iterator
+from contextlib import closing, suppress
+from contextvars import copy_context
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -16,7 +17,7 @@ import torch
 from torch import Tensor
 from tqdm import tqdm
 
-from common import config, data, dist, replay, watch
+from common import config, data, dist, replay, system, watch
 from common.bars import progress_bar
 from common.draw import Sheet, chosen
 from common.errors import NOT_FINITE, caught
@@ -24,6 +25,7 @@ from common.files import storage
 from common.log import skipping_plot
 from common.overlap import Places, SampleFiles, kept
 from common.run_data import Opened, RunData
+from common.scope import in_threads
 from common.scores import Measure, Result, mean_over_sets
 
 from ..agreement import check_set
@@ -60,6 +62,7 @@ UNDEFINED = {  # why an image may lack a score
     "boundary": "their ground truth has no occlusion edge",
 }
 _SAME_VIEW = 0.05  # of a side: a view whose corners are no farther from the image's stands for it
+_MOST_THREADS = 4  # that read, and that write: each holds the maps of an image
 
 # A method: (image (H, W, 3) uint8, its intrinsics (3, 3), None unless --oracle) -> tensors on the
 # CPU under the names of metrics.py. One with `input_keys` gets those of the sample too, by name.
@@ -266,40 +269,76 @@ def score(
     allow, "unscored" is its share of `read_sample`, and "failed" the cause of a failed prediction.
     The ranks share the images, and each gets all rows.
 
-    crop_seed: score random crops. write(row, sample, {method: prediction}): called for each image.
+    crop_seed: score random crops. write(row, sample, {method: prediction}): called for each image,
+    by several worker threads.
     """
+    threads = 1 if device.type == "cpu" else min(system.spare_cores(), _MOST_THREADS)
     if device.type != "cuda":  # the alignments need float64, which Apple's GPUs lack
         device = torch.device("cpu")
     rows = []
     mine = entry["images"][dist.rank() :: dist.world_size()]
-    location = instances_of(entry).location
-    for number, image in progress_bar(mine, entry["name"], unit="image", disable=not bar):
-        watch.at(number, f"evaluate {image}")
-        rng = None if crop_seed is None else data.rng(crop_seed, number)
-        about = {"set": entry["name"], "image": image}
-        try:
-            sample = storage.read_patiently(location, read_sample, entry, image, rng)
-        except (OSError, ValueError) as error:
-            reason = caught(error)
-            with suppress(OSError):  # a full disk must not end a training run
-                tqdm.write(f"skipped: {image}: {reason}", file=sys.stderr)
-            rows += [about | {"method": name, "left_out": reason} for name in methods]
-            continue
-        gt = data.to_device(sample, device)
-        predictions = {}
-        for name, method in methods.items():
-            inputs = further_inputs(method, sample)
-            start = time.perf_counter()
-            pred = method(sample["image"], sample["intrinsics"] if oracle else None, **inputs)
-            row = about | {"method": name, "seconds": time.perf_counter() - start}
-            row |= _scores_of(data.to_device(pred, device), gt)
-            if sample.get("unscored"):
-                row["unscored"] = sample["unscored"]
-            rows.append(row)
-            predictions[name] = pred
-        if write:
-            write(about, sample, predictions)
+
+    def scored(samples: Iterator[dict | str]) -> Iterator[tuple[dict, dict, dict]]:
+        """Adds to `rows`, and yields the arguments of `write`."""
+        for number, image in progress_bar(mine, entry["name"], unit="image", disable=not bar):
+            watch.at(number, f"evaluate {image}")
+            about = {"set": entry["name"], "image": image}
+            sample = next(samples)
+            if isinstance(sample, str):
+                with suppress(OSError):  # a full disk must not end a training run
+                    tqdm.write(f"skipped: {image}: {sample}", file=sys.stderr)
+                rows.extend(about | {"method": name, "left_out": sample} for name in methods)
+                continue
+            scores, predictions = _score_image(methods, sample, device, oracle)
+            rows.extend(about | row for row in scores)
+            yield about, sample, predictions
+
+    with closing(_read_samples(entry, mine, crop_seed, threads)) as samples:
+        list(in_threads(lambda result: write and write(*result), scored(samples), threads))
     return [row for part in dist.gather(rows) for row in part]
+
+
+def _read_samples(
+    entry: dict, images: list[tuple[int, str]], crop_seed: int | None, threads: int
+) -> Generator[dict | str, None, None]:
+    """For each (number, image) of a set, its `read_sample`, or why it cannot be read."""
+    instances = instances_of(entry)
+
+    def read(numbered: tuple[int, str]) -> dict | str:
+        number, image = numbered
+        rng = None if crop_seed is None else data.rng(crop_seed, number)
+        try:
+            return storage.read_patiently(instances.location, read_sample, entry, image, rng)
+        except (OSError, ValueError) as error:
+            return caught(error)
+
+    if instances.user_set:  # it may be bound to this thread, as by a sqlite connection
+        yield from map(read, images)
+    else:
+        context = copy_context()  # so that the threads read as a part of the command
+        yield from in_threads(lambda numbered: context.copy().run(read, numbered), images, threads)
+
+
+def _score_image(
+    methods: dict[str, Method], sample: dict, device: torch.device, oracle: bool
+) -> tuple[list[dict], dict[str, dict]]:
+    """A row of `score` for each method, without the image's names, and {method: prediction}."""
+    gt = data.to_device(sample, device)
+    rows = []
+    predictions = {}
+    for name, method in methods.items():
+        inputs = further_inputs(method, sample)
+        start = time.perf_counter()
+        pred = method(sample["image"], sample["intrinsics"] if oracle else None, **inputs)
+        row = {"method": name, "seconds": time.perf_counter() - start}
+        row |= _scores_of(data.to_device(pred, device), gt)
+        if sample.get("unscored"):
+            row["unscored"] = sample["unscored"]
+        rows.append(row)
+        if not isinstance(method, _Predictor):  # its next call may refill what is being written
+            pred = data.with_tensors(pred, torch.clone)
+        predictions[name] = pred
+    return rows, predictions
 
 
 def _scores_of(pred: dict[str, Tensor], gt: dict) -> dict:

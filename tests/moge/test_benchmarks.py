@@ -5,6 +5,7 @@ import json
 import re
 from contextlib import nullcontext
 from types import SimpleNamespace
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -46,15 +47,16 @@ def predict_scaled(monkeypatch, factors: dict[str, float]) -> list[dict]:
     read = validation.read_sample
 
     def read_sample(entry, image, rng):
-        samples.append(read(entry, image, rng) | {"set": entry["name"]})
-        return samples[-1]
+        sample = read(entry, image, rng) | {"set": entry["name"]}
+        samples.append(sample)
+        return sample
 
     def predictor(model, **options):
         assert (options["resolution_level"], options["dtype"]) == (9, None)
 
         def predict(image, intrinsics):
             assert intrinsics is None
-            truth = samples[-1]
+            (truth,) = [sample for sample in samples if sample["image"] is image]
             factor = factors.get(truth["set"], 1.0)
             camera = truth["intrinsics"].clone()
             camera[0, 0] = 0.5 / np.tan(np.radians(fov_x(camera) + 2) / 2)
@@ -66,7 +68,7 @@ def predict_scaled(monkeypatch, factors: dict[str, float]) -> list[dict]:
     monkeypatch.setattr(validation, "read_sample", read_sample)
     monkeypatch.setattr(eval, "predictor", predictor)
     monkeypatch.setattr(validation, "check_set", forbidden)
-    monkeypatch.setattr("moge.inference.network.load_model", lambda *arguments: None)
+    monkeypatch.setattr("moge.inference.network.load_model", mock.Mock())
     return samples
 
 

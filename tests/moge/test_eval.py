@@ -3,6 +3,7 @@
 import json
 import re
 import shutil
+import threading
 from argparse import Namespace
 from functools import partial
 from pathlib import Path
@@ -176,6 +177,27 @@ def test_the_scores_are_rewritten_at_most_20_times(tmp_path, monkeypatch):
     monkeypatch.setattr(eval, "save", saves := mock.Mock(wraps=eval.save))
     assert call(eval.main, "--data", tmp_path, "--checkpoint", "small", "--no_check") == 0
     assert saves.call_count == 20
+
+
+def test_a_method_may_refill_its_result_while_that_is_written(images):
+    depth = torch.zeros(9, 12)
+    has_refilled = threading.Event()
+    written = {}
+
+    def method(image, intrinsics):
+        depth.add_(1)
+        if depth.max() == 2:
+            has_refilled.set()
+        return {"depth_scale_invariant": depth}
+
+    def write(about, sample, predictions):
+        assert has_refilled.wait(60), "the next image waits for the writer"
+        written[about["image"]] = predictions["mine"]["depth_scale_invariant"].max().item()
+
+    entry = eval.open_set({"path": str(images), "width": 12, "height": 9})
+    entry["images"] = entry["images"][:2]
+    rows = eval.score({"mine": method}, entry, torch.device("cpu"), write=write)
+    assert [written[row["image"]] for row in rows] == [1, 2]
 
 
 def test_the_true_camera_may_be_narrow():

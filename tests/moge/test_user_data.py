@@ -19,6 +19,7 @@ from moge.tools import data as tools
 from moge.training.validation import read_sample
 
 CLASSES = '''
+import sqlite3
 from pathlib import Path
 
 import numpy as np
@@ -78,6 +79,16 @@ class Broken(Files):
         return super().__getitem__(100 if i == 2 else i)
 
 
+class Database(Files):
+    def __init__(self):
+        super().__init__()
+        self.connection = sqlite3.connect(":memory:")
+
+    def __getitem__(self, i):
+        self.connection.execute("select 1")  # fails in any other thread
+        return super().__getitem__(i)
+
+
 def held_out():
     return Files(".val.txt")
 
@@ -120,6 +131,13 @@ def scores(out: Path, *words: str | Path) -> dict[str, float]:
     (methods,) = json.loads(out.read_text())["results"].values()
     (result,) = methods.values()
     return {name: value for name, value in result.items() if name != "seconds"}
+
+
+@pytest.mark.expensive
+def test_a_class_is_scored_in_the_thread_that_made_it(file, images, tmp_path):
+    words = "--checkpoint", "small", "--limit", 2, "--width", 16, "--height", 12, "--no_check"
+    found = scores(tmp_path / "a.json", "--data", f"{file}:Database", *words)
+    assert found == scores(tmp_path / "b.json", "--data", f"{file}:Files", *words)
 
 
 @repetition  # of lbm: a class trains, validates and resumes as its files do
