@@ -74,7 +74,9 @@ def normal_error(normals: Tensor, truth: Tensor, mask: Tensor) -> dict[str, floa
 def foreground(images: Tensor, background: Tensor | float = 1.0) -> Tensor:
     """Masks (N, H, W) of where images (N, 3, H, W) in [0, 1] differ from the background."""
     background = torch.as_tensor(background, device=images.device).expand(3)
-    mask = ((images - background[:, None, None]).norm(dim=1, keepdim=True) > 0.1).float()
+    # On a CPU, `norm` over the channels takes several times as long
+    squared_distance = (images - background[:, None, None]).square().sum(1, keepdim=True)
+    mask = (squared_distance > 0.1**2).float()
     eroded = -F.max_pool2d(-mask, 3, stride=1, padding=1)
     return F.max_pool2d(eroded, 3, stride=1, padding=1)[:, 0] > 0
 

@@ -1,7 +1,9 @@
 """Samples the views of objects and scores them, for a run's validation and for eval.py."""
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Generator, Iterable, Sequence
+from contextlib import closing
+from contextvars import copy_context
 from itertools import chain, islice
 
 import numpy as np
@@ -14,6 +16,7 @@ from common.errors import NOT_FINITE, caught
 from common.files import storage
 from common.log import skipping_plot
 from common.options import Options
+from common.scope import in_threads
 from common.scores import Measure, Result, standard_error
 from common.user_data import is_class
 
@@ -56,40 +59,35 @@ def evaluate(
     "objects"; and "pictures", uint8 (H, W, 3), of `drawn` objects of different meshes, with their
     names as "drawn". bar: title of a progress bar. only_drawn: skip the other objects.
     """
-    load = lambda name: dataset.load(name, np.random.default_rng(0))
-    root = None if is_class(dataset.root) else dataset.root  # a folder may be missing for a moment
     shown = sorted(spread_over_meshes(islice(dataset.names or (), limit))[:drawn])
     items = shown if only_drawn else range(len(dataset))[:limit]
     mine = items[dist.rank() :: dist.world_size()]
     rows, skipped = [], []
-    for start in progress_bar(range(0, len(mine), batch_size), bar, disable=not bar):
-        watch.at(start, "evaluate")
-        samples = []
-        for i in mine[start : start + batch_size]:
-            try:
-                loaded = storage.read_patiently(root, load, dataset.names[i])
-                samples.append(loaded | {"index": i, "seed": seed + i})
-            except (OSError, ValueError) as error:
-                skipped.append(f"WARNING: skipped an object: {caught(error)}")
-        if not samples:
-            continue
-        batch = data.to_device(data.stack(samples), device)
-        batch |= compose(batch)
-        images = generate(batch)
-        truth = (batch["targets"] / 2 + 0.5).clamp(0, 1)
-        masks = batch["rgba"][:, 0, ..., 3] > 127
-        seen = dataset.views.index(dataset.condition_view)
-        for n, i in enumerate(batch["index"].tolist()):
-            is_normal = batch["is_normal"][n].tolist()
-            finite = images[n].nan_to_num(0.0, 0.0, 0.0)
-            figures = score_object(finite, truth[n], masks[n], is_normal, seen, lpips)
-            if not images[n].isfinite().all():
-                figures = _as_failure(figures)
-            rows.append({"index": i, "object": dataset.names[i], **figures})
-            if i in shown:
-                condition = batch["condition"][n] / 2 + 0.5
-                with skipping_plot():
-                    rows[-1]["picture"] = draw_object(condition, images[n], truth[n])
+    starts = range(0, len(mine), batch_size)
+    parts = [mine[start : start + batch_size] for start in starts]
+    seen = dataset.views.index(dataset.condition_view)
+    with closing(_read_batches(dataset, parts, seed, skipped)) as batches:
+        for start in progress_bar(starts, bar, disable=not bar):
+            watch.at(start, "evaluate")
+            batch = next(batches)
+            if not batch:
+                continue
+            batch = data.to_device(batch, device)
+            batch |= compose(batch)
+            images = generate(batch)
+            truth = (batch["targets"] / 2 + 0.5).clamp(0, 1)
+            masks = batch["rgba"][:, 0, ..., 3] > 127
+            for n, i in enumerate(batch["index"].tolist()):
+                is_normal = batch["is_normal"][n].tolist()
+                finite = images[n].nan_to_num(0.0, 0.0, 0.0)
+                figures = score_object(finite, truth[n], masks[n], is_normal, seen, lpips)
+                if not images[n].isfinite().all():
+                    figures = _as_failure(figures)
+                rows.append({"index": i, "object": dataset.names[i], **figures})
+                if i in shown:
+                    condition = batch["condition"][n] / 2 + 0.5
+                    with skipping_plot():
+                        rows[-1]["picture"] = draw_object(condition, images[n], truth[n])
     all_rows, all_skipped = zip(*dist.gather((rows, skipped)), strict=True)
     if dist.is_main():
         for line in chain(*all_skipped):
@@ -98,6 +96,33 @@ def evaluate(
     names = [row["object"] for row in rows if "picture" in row]
     pictures = [row.pop("picture") for row in rows if "picture" in row]
     return {**summary(rows), "objects": rows, "pictures": pictures, "drawn": names}
+
+
+def _read_batches(
+    dataset: MultiViewDataset, parts: Iterable[Sequence[int]], seed: int, skipped: list[str]
+) -> Generator[dict | None, None, None]:
+    """A batch for each part, which holds numbers of objects; None if none of them can be read.
+
+    skipped: gets a line for each object that cannot be read.
+    """
+    load = lambda name: dataset.load(name, np.random.default_rng(0))
+    root = None if is_class(dataset.root) else dataset.root  # a folder may be missing for a moment
+
+    def read(part: Sequence[int]) -> dict | None:
+        samples = []
+        for i in part:
+            try:
+                loaded = storage.read_patiently(root, load, dataset.names[i])
+                samples.append(loaded | {"index": i, "seed": seed + i})
+            except (OSError, ValueError) as error:
+                skipped.append(f"WARNING: skipped an object: {caught(error)}")
+        return data.stack(samples) if samples else None
+
+    if is_class(dataset.root):  # it may be bound to this thread, as by a sqlite connection
+        yield from map(read, parts)
+    else:
+        context = copy_context()  # so that the thread reads as a part of the command
+        yield from in_threads(lambda part: context.run(read, part), parts)
 
 
 def _as_failure(figures: dict[str, float]) -> dict:
@@ -144,9 +169,10 @@ def score_object(
     of a view are not judged: empty_masks counts these.
     """
     device = images.device
-    images = images.cpu()  # the scores need float64, which Apple's GPUs lack
-    truth = truth.cpu()
-    masks = masks.cpu()
+    if images.is_mps:  # the scores need float64, which Apple's GPUs lack
+        images = images.cpu()
+        truth = truth.cpu()
+        masks = masks.cpu()
     figures, found = {}, {}
     for d, normal in enumerate(is_normal):
         domain = "normal" if normal else "color"

@@ -5,6 +5,7 @@ import shlex
 
 import numpy as np
 import pytest
+import torch
 from mvdiff_runs import renders as renders
 from mvdiff_runs import small
 from repetitions import repetition
@@ -12,14 +13,17 @@ from runs import ROOT, generated, log_of, metrics, run, script
 from torch.utils.data import DataLoader
 
 from mvdiff import loss, train, weights
+from mvdiff.baselines import repeat_input
 from mvdiff.dataset import MultiViewDataset, open_data
 from mvdiff.options import parse
 from mvdiff.training import sets
 from mvdiff.training.noise import noisy_batch
 from mvdiff.training.split import split_objects
+from mvdiff.training.validation import evaluate
 from mvdiff.weights import load_frozen, weights_folders
 
 SOURCE = """
+import sqlite3
 from pathlib import Path
 
 import numpy as np
@@ -79,6 +83,16 @@ Opaque = changed(lambda item, i: {"color": item["color"][..., :3], "normal": ite
 Reserved = changed(lambda item, i: item | {"camera": np.eye(4)})
 Failing = changed(lambda item, i: 1 / 0)
 OneBad = changed(lambda item, i: item if i != 2 else 1 / 0)
+
+
+class Database(Objects):
+    def __init__(self):
+        super().__init__()
+        self.connection = sqlite3.connect(":memory:")
+
+    def change(self, item, i):
+        self.connection.execute("select 1")  # fails in any other thread
+        return item
 
 
 class Million(Objects):
@@ -273,6 +287,12 @@ def test_a_bad_item_is_listed_replaced_and_left_out(mine, tmp_path, monkeypatch)
     words = ["--checkpoint", tmp_path / "all", "--data", root, "--steps", 1, "--guidance", 1]
     output = script("mvdiff/eval.py", *words)
     assert f"skipped an object: {root}[2]" in output and "4 objects, 4 views" in output
+
+
+def test_a_class_is_scored_in_the_thread_that_made_it(mine):
+    dataset = MultiViewDataset(f"{mine}:Database", resolution=16)
+    result = evaluate(repeat_input, dataset, torch.device("cpu"), batch_size=2)
+    assert [row["index"] for row in result["objects"]] == list(range(len(dataset)))
 
 
 @pytest.mark.slow
