@@ -31,15 +31,27 @@ def item_of(name: str, image: Path, with_mesh: bool = False) -> Item:
     return Item(name, files, patterns, source=image, content=content_of(image))
 
 
+def to_rgba(images: Tensor, background: float) -> np.ndarray:
+    """Cuts out the object in `images` (D, V, 3, R, R) in [0, 1], on their device.
+
+    Returns (D, V, R, R, 4) uint8. The first domain gives the alpha, so normals must come first.
+    """
+    # `foreground` removes specks and thin parts. Restore pixels that are clearly not background
+    is_clear = (images[0] - background).square().sum(1) > 0.3**2
+    alpha = 255 * (foreground(images[0], background) | is_clear).byte()  # (V, R, R)
+    alphas = alpha[None, :, None].expand(len(images), -1, -1, -1, -1)
+    rgba = torch.cat((to_uint8(images), alphas), 2)
+    return rgba.movedim(2, -1).contiguous().cpu().numpy()
+
+
 def write_views(
     folder: Path,
-    images: Tensor,
+    rgba: np.ndarray,
     domains: tuple[str, ...],
     views: tuple[str, ...],
-    background: float,
     published: bool,
 ) -> None:
-    """Writes `images` (D, V, 3, R, R) in [0, 1] as RGBA files. Normals, if any, must come first.
+    """Writes each view of `rgba` (D, V, R, R, 4) uint8 as a PNG file.
 
     published: use the folder layout of the published meshing code, and also write RGB copies.
     """
@@ -47,29 +59,25 @@ def write_views(
     if published:
         folders = {"normal": {"RGBA": folder, "RGB": folder / "normals"}}
         folders["color"] = {"RGBA": folder / "masked_colors", "RGB": folder}
-    # `foreground` removes specks and thin parts. Restore pixels that are clearly not background
-    is_clear = (images[0] - background).norm(dim=1) > 0.3
-    alpha = 255 * (foreground(images[0], background) | is_clear).byte()  # (V, R, R)
     for d, domain in enumerate(domains):
         for mode, place in folders[domain].items():
             place.mkdir(parents=True, exist_ok=True)
             for v, view in enumerate(views):
-                rgba = torch.cat((to_uint8(images[d, v]), alpha[v][None]))
-                image = Image.fromarray(rgba.permute(1, 2, 0).cpu().numpy())
+                image = Image.fromarray(rgba[d, v])
                 image.convert(mode).save(place / f"{FILES[domain]}_000_{view}.png")
 
 
 def grid(
-    condition: Tensor, images: Tensor, domains: tuple[str, ...], views: tuple[str, ...]
+    condition: Tensor, rgba: np.ndarray, domains: tuple[str, ...], views: tuple[str, ...]
 ) -> np.ndarray:
-    """Tiles the input (3, R, R) in [-1, 1] and the views (D, V, 3, R, R) in [0, 1], with titles."""
-    first = [("input", condition / 2 + 0.5), (" ", torch.ones_like(condition))]  # the first column
-    pictures = {}
-    for domain, row, (title, picture) in zip(domains, images, first, strict=False):
-        pictures[title] = picture
+    """Tiles the input (3, R, R) in [-1, 1] and the views (D, V, R, R, 4) uint8, with titles."""
+    shown = to_uint8(condition / 2 + 0.5).permute(1, 2, 0).numpy()
+    first = [("input", shown), (" ", np.full_like(shown, 255))]  # the first column
+    cells = {}
+    for domain, row, (title, picture) in zip(domains, rgba, first, strict=False):
+        cells[title] = picture
         for view, image in zip(views, row, strict=True):
-            pictures[f"{domain}, {view}"] = image
-    cells = {name: to_uint8(x).permute(1, 2, 0).cpu().numpy() for name, x in pictures.items()}
+            cells[f"{domain}, {view}"] = image[..., :3]
     return sheet(cells, columns=1 + len(views))
 
 

@@ -1,5 +1,6 @@
 """infer.py and inference/inputs.py: how input images are framed, and which are refused."""
 
+import threading
 from types import SimpleNamespace
 
 import numpy as np
@@ -13,7 +14,7 @@ from common.images import read_image
 from mvdiff import infer, weights
 from mvdiff.draw import draw_object, to_uint8
 from mvdiff.inference.inputs import frame_object, read_input
-from mvdiff.inference.results import write_views
+from mvdiff.inference.results import to_rgba, write_views
 from mvdiff.model import sampler
 from mvdiff.nets.camera import DOMAINS, VIEWS, camera_angles, camera_vectors, view_names
 from mvdiff.training.validation import evaluate
@@ -127,11 +128,35 @@ def test_written_views_read_back(tmp_path):
     normals = torch.nn.functional.normalize(torch.randn(1, 1, 3, 16, 16), dim=2)
     images = torch.cat([normals / 2 + 0.5, torch.rand(1, 1, 3, 16, 16)])
     images[..., :4] = 1.0
-    write_views(tmp_path, images, ("normal", "color"), ("front",), 1.0, False)
+    write_views(tmp_path, to_rgba(images, 1.0), ("normal", "color"), ("front",), False)
     for name, image in zip(("normals", "rgb"), images[:, 0], strict=True):
         found = np.array(Image.open(tmp_path / f"{name}_000_front.png")) / 255
         assert np.abs(found[..., :3] - image.permute(1, 2, 0).numpy()).max() < 0.51 / 255
         assert found[:, 4:, 3].all() and not found[:, :4, 3].any()
+
+
+@pytest.mark.expensive
+def test_a_batch_is_written_beside_the_next_and_survives_its_failure(tmp_path, monkeypatch):
+    files = [tmp_path / f"{name}.png" for name in "abc"]
+    for file in files:
+        file.write_bytes(OBJECT.read_bytes())
+    has_gone_on = threading.Event()
+
+    def generate(batch):
+        if batch["name"] == ["c"]:
+            has_gone_on.set()
+            raise ValueError("the second batch has failed")
+        return torch.zeros(2, *batch["camera"].shape[1:3], *batch["condition"].shape[1:])
+
+    def write_late(*arguments):
+        assert has_gone_on.wait(60), "the next batch waits for the writer"
+        write_views(*arguments)
+
+    monkeypatch.setattr("mvdiff.model.sampler", lambda *_: generate)
+    monkeypatch.setattr("mvdiff.inference.results.write_views", write_late)
+    words = "--checkpoint", "small", "--batch", 2, "--out", tmp_path / "out"
+    assert "second batch" in script("mvdiff/infer.py", *files, *words, code=2).splitlines()[-1]
+    assert sorted(it.parent.name for it in tmp_path.glob("out/*/grid.png")) == ["a", "b"]
 
 
 @pytest.mark.expensive

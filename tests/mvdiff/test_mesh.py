@@ -48,7 +48,7 @@ def slab_images(azimuth: float, size: int) -> np.ndarray:
 def write_slab(folder, published=False, domains=("normal", "color"), size=64):
     images = torch.tensor(np.stack([slab_images(angle, size) for angle in AZIMUTHS.values()], 1))
     images = images[[("normal", "color").index(domain) for domain in domains]]
-    infer.write_views(folder, images.float(), domains, VIEWS, 1.0, published)
+    infer.write_views(folder, infer.to_rgba(images.float(), 1.0), domains, VIEWS, published)
     return folder
 
 
