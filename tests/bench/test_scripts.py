@@ -37,5 +37,7 @@ def test_data(words, tmp_path_factory, tmp_path):
 def test_infer():
     lines = run("bench/infer.py", "--items", 2, "--size", 48, 32).splitlines()
     names = [line.partition(":")[0] for line in lines]
-    assert names == ["lbm", "lbm-no_video", "moge-video", "moge", "stereo"]
+    systems = ["lbm", "moge", "stereo", "pi3", "mvdiff"]
+    evaluations = [f"{system}-eval" for system in systems]
+    assert sorted(names) == sorted([*systems, *evaluations, "lbm-no_video", "moge-video"])
     assert all(line.endswith(" ms each") for line in lines)
