@@ -17,7 +17,7 @@ from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
-from contextvars import ContextVar
+from contextvars import ContextVar, copy_context
 from dataclasses import dataclass, field
 from itertools import islice, repeat
 from threading import Event
@@ -177,6 +177,8 @@ def _start_workers(pool: ThreadPoolExecutor, count: int) -> None:
 
 def ahead(items: Iterable[T]) -> Generator[T, None, None]:
     """Yields `items`, such as the frames of a video, prefetched by a worker thread."""
-    with closing(in_threads(lambda rest: list(islice(rest, 1)), repeat(iter(items)))) as found:
+    context = copy_context()  # so that the worker belongs to the caller's command
+    take = lambda rest: context.run(list, islice(rest, 1))
+    with closing(in_threads(take, repeat(iter(items)))) as found:
         while one := next(found):
             yield one[0]
