@@ -42,6 +42,7 @@ class Item:
     def __init__(self, values: dict[str, Any], where: str, source: str = "") -> None:
         self.where = where
         self.source = source
+        self.sequence: int | None = None  # for a frame, the index of the item that has it
         self.understood: set[str] = set()  # extra keys that the reader uses, too
         self.required: Collection[str] = ()  # extra keys that the reader has used in other items
         self.added: set[str] = set()  # extra keys that the reader has added
@@ -142,8 +143,12 @@ class Item:
         """Returns evenly spaced values from the arrays in `keys` (or all), for comparing items."""
         names = sorted(self._values if keys is None else self._values.keys() & keys)
         arrays = [_as_numbers(self._values[name]) for name in names]
-        # An odd stride samples all four RGBA channels
-        return [it.flat[:: it.size // _EXCERPT | 1] for it in arrays if it is not None and it.size]
+        return [excerpt(it) for it in arrays if it is not None and it.size]
+
+    def frames_of(self, key: str) -> list[np.ndarray]:
+        """Returns the frames of the video `key` as they are, for comparing items; or none."""
+        video = _as_numbers(self._values.get(key))
+        return list(video) if video is not None and video.ndim > 2 else []
 
     def image(self, key: str, lead: Shape = (), channels: int | None = 3) -> np.ndarray:
         """Returns `key` as uint8 images (*lead, H, W, C). Greyscale images become RGB.
@@ -292,6 +297,10 @@ def _in_colours(value: Any) -> Any:
     if isinstance(value, Image.Image) and value.mode not in ("RGB", "RGBA", "I", "I;16", "F"):
         return value.convert("RGBA" if value.has_transparency_data else "RGB")
     return value
+
+
+def excerpt(array: np.ndarray) -> np.ndarray:
+    return array.flat[:: array.size // _EXCERPT | 1]  # an odd stride samples all RGBA channels
 
 
 def _as_numbers(value: Any) -> np.ndarray | None:

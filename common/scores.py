@@ -111,7 +111,7 @@ def metric_table(caption: str, measures: Sequence[Measure], methods: Mapping[str
     """Formats a table with a row for each defined metric and a column for each method."""
     rows = [["", *methods]]
     for measure in measures:
-        cells = [_cell(measure, _get(means, measure)) for means in methods.values()]
+        cells = [cell(measure, _get(means, measure)) for means in methods.values()]
         if any(cells):
             rows.append([heading(measure), *cells])
     return "\n".join([caption, *aligned(rows)]).strip("\n") if rows[1:] else caption
@@ -170,10 +170,10 @@ def run_table(
         before, after, rival = (_get(column.get(name, {}), measure) for column in columns)
         if not math.isfinite(after):
             continue
-        cells = [_cell(measure, after)]
+        cells = [cell(measure, after)]
         if has_change:
-            cells = [_cell(measure, before), *cells, _change(measure, before, after)]
-        rows.append([heading(measure), *cells, *([_cell(measure, rival)] if baseline else [])])
+            cells = [cell(measure, before), *cells, _change(measure, before, after)]
+        rows.append([heading(measure), *cells, *([cell(measure, rival)] if baseline else [])])
     return [caption, *aligned(rows)]
 
 
@@ -190,7 +190,7 @@ def _get(means: _Means, measure: Measure) -> float:
     return means.get(measure.name, math.nan)
 
 
-def _cell(measure: Measure, value: float) -> str:
+def cell(measure: Measure, value: float) -> str:
     if not math.isfinite(value):
         return ""
     value *= measure.factor

@@ -24,6 +24,7 @@ import re
 import textwrap
 from argparse import ArgumentParser, Namespace
 from collections.abc import Iterable
+from copy import copy
 from pathlib import Path
 from typing import Any
 
@@ -79,6 +80,14 @@ class Benchmark:
                 self.warn(
                     f"--{option} is {in_words(typed)}; in the protocol it is {in_words(wanted)}"
                 )
+
+    def for_checkpoint(self, args: Namespace) -> "Benchmark":
+        """A copy for one of several checkpoints, to which it adds its own deviations and notes."""
+        own = copy(self)
+        own.args = args
+        own.deviations = list(self.deviations)
+        own.notes = list(self.notes)
+        return own
 
     def warn(self, deviation: str) -> None:
         """Print a deviation from the protocol now, and again with the result."""
@@ -142,17 +151,19 @@ def in_words(value: Any) -> str:
     return "not set" if value is None else str(value)
 
 
-def write_scores(path: Path, content: dict, rows: list[dict], result: dict | None) -> None:
-    """Writes `content` as JSON, or `rows` as CSV if `path` ends in .csv.
+def with_benchmark(content: dict, rows: list[dict], result: dict | None) -> tuple[dict, list[dict]]:
+    """Adds a `Benchmark.result`, if there is one, to a JSON file's content and a CSV file's rows.
 
-    result: from `Benchmark.result`, if a benchmark was run. The JSON gets all of it; the CSV gets
-    the benchmark's name and the deviations from its protocol.
+    The JSON gets all of it; the CSV gets the benchmark's name and the deviations from its protocol.
     """
-    if result:
-        content = content | {"benchmark": result}
-        columns = {"benchmark": result["name"], "deviations": "; ".join(result["deviations"])}
-        rows = [row | columns for row in rows]
-    write_results(path, content, rows)
+    if not result:
+        return content, rows
+    columns = {"benchmark": result["name"], "deviations": "; ".join(result["deviations"])}
+    return content | {"benchmark": result}, [row | columns for row in rows]
+
+
+def write_scores(path: Path, content: dict, rows: list[dict], result: dict | None) -> None:
+    write_results(path, *with_benchmark(content, rows, result))
 
 
 def comparison(result: dict[str, Any]) -> str:

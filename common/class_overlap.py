@@ -1,0 +1,213 @@
+"""Finds the items of a user's validation class that a training class has too.
+
+An item is a copy if it has the image or the `path` of a training item. For clips and sequences,
+the rule is that of files: see `overlap.is_copy`. Of a sequence, eight evenly spaced frames are
+compared. If one class provides both splits, `overlap.HeldOut` compares the indices instead.
+
+The search reads each validation item once, and 256 training items. If it finds an image or path on
+both sides, it reads the other training items too. A class of over 20,000 items is never read whole,
+and the log says so. A copy that the search has missed is skipped when the training reaches it.
+"""
+
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from pathlib import PurePath
+from typing import Any, NamedTuple
+
+from . import dist, watch
+from .bars import progress_bar
+from .data import Skipped
+from .items import Item, excerpt
+from .log import Logger
+from .overlap import MAX_FILES, Names, is_copy
+from .user_data import UserSet, digest_of, is_random
+
+_IMAGES = ("image", "left_image", "video", "color")
+_SOME = 256  # items to read of a class that is not read whole
+_FRAMES = 8  # frames to read of a sequence
+
+# {"image", "frame" or "path": the different digests or paths of that kind that an item has}
+Marks = dict[str, set[str]]
+Used = tuple[UserSet, Names]  # a class and the names of its items in use, which start with an index
+
+
+class _Scored(NamedTuple):
+    """A validation item."""
+
+    source: str  # its class
+    name: Any
+    where: str  # how messages call it
+    marks: Marks
+
+
+def marks_of(source: UserSet, index: int) -> Marks:
+    """Reads an item. One that cannot be read has no marks."""
+    return _marks_in(source.peek(index, _FRAMES))
+
+
+def _marks_in(items: Iterable[Item]) -> Marks:
+    """items: an item, or frames of a sequence."""
+    marks: Marks = defaultdict(set)
+    for item in items:
+        if images := [it for it in item.excerpts(_IMAGES) if it.min() < it.max()]:  # not blank
+            marks["image"].add(digest_of(images))
+            for frame in item.frames_of("video"):
+                marks["frame"].add(digest_of([excerpt(frame)])[:16])  # the list has millions
+        if path := str(item.value("path", "")):
+            marks["path"].add(path)
+    return dict(marks)
+
+
+def copied(marks: Marks, trained: Collection[str]) -> set[str]:
+    """The marks that make an item a copy of the `trained` ones; none if it is no copy."""
+    for own in marks.values():
+        shared = {mark for mark in own if mark in trained}
+        if is_copy(len(shared), len(own)):
+            return shared
+    return set()
+
+
+def index_of(name: Any) -> int | None:
+    index = name.split()[0]
+    return int(index) if index.isdigit() else None
+
+
+class OverlapCheck:
+    """Compares a run's validation classes with its training classes. All ranks must create it."""
+
+    def __init__(self, trained: Sequence[Used], validated: Sequence[Used], log: Logger) -> None:
+        self.found: dict[tuple[str, Any], str] = {}  # {(a copy's class, its name): its twin}
+        self.digests: set[str] = set()  # of the training images that were read; on rank 0
+        self.read_whole: set[str] = set()  # the training classes; on rank 0
+        self._classes = {source.path: source for source, _ in trained}
+        self._scored: dict[tuple[str, Any], _Scored] = {}  # by (class, name)
+        self._owners: dict[str, list[_Scored]] = {}  # by mark
+        self._twins: dict[tuple[str, int], str] = {}  # for each training sequence; "" for none
+        self._log = log
+        self._has_warned = False
+        dist.first(lambda: self._search(trained, validated))
+        results = self.found, self._owners, self._twins
+        self.found, self._owners, self._twins = dist.gather(results)[0]
+
+    def _search(self, trained: Sequence[Used], validated: Sequence[Used]) -> None:
+        for source, names in validated:
+            if self._classes.keys() - {source.path}:
+                self._read_scored(source, names)
+        self._index()
+        for source, names in trained if self._owners else ():
+            some, others = _split(names)
+            shared = self._read_trained(source, some)
+            if shared and len(names) <= MAX_FILES:  # where there is one, there may be more
+                shared |= self._read_trained(source, others)
+                self.read_whole.add(source.path)
+            elif len(names) <= _SOME:
+                self.read_whole.add(source.path)
+            else:
+                rest = "a copy among the others is skipped when the training reaches it"
+                self._log.text(f"{source}: {len(some)} items were checked for overlap; {rest}")
+            for scored, mark in self._copies(shared, source.path):
+                self.found.setdefault((scored.source, scored.name), f"as {shared[mark]}")
+
+    def _read_scored(self, source: UserSet, names: Names) -> None:
+        if len(names) > MAX_FILES:
+            names, _ = _split(names)
+            self._log.text(f"{source}: only {len(names)} of its items are checked for overlap")
+        unread = [name for name in names if (source.path, name) not in self._scored]
+        for name, index, items in _read(source, unread):
+            scored = _Scored(source.path, name, source.where(index), _marks_in(items))
+            self._scored[source.path, name] = scored
+
+    def _index(self) -> None:
+        """Fills `_owners`, without the paths that identify no item."""
+        owners: dict[str, list[_Scored]] = defaultdict(list)
+        for scored in self._scored.values():
+            for mark in set().union(*scored.marks.values()):
+                owners[mark].append(scored)
+        # Two folders may both have a 0001.png, so a bare file name counts only if the training
+        # items are randomized and their pixels cannot be compared
+        paths = {path for it in self._scored.values() for path in it.marks.get("path", ())}
+        bare = {path for path in paths if len(PurePath(path).parts) == 1}
+        if bare and any(map(is_random, self._classes.values())):
+            bare = set()
+        for path in paths:
+            classes = [it.source for it in owners[path]]
+            if path in bare or len(set(classes)) < len(classes):  # such as an archive's
+                del owners[path]
+        self._owners = dict(owners)
+
+    def _read_trained(self, source: UserSet, names: Iterable[Any]) -> dict[str, str]:
+        """Returns {mark: a training item that has it}, of the marks that validation items have."""
+        shared = {}
+        for _, index, items in _read(source, list(names)):
+            marks = _marks_in(items)
+            self.digests |= marks.get("image", set()) | marks.get("frame", set())
+            for mark in set().union(*marks.values()):
+                if mark in self._owners:
+                    shared.setdefault(mark, source.where(index))
+            if items and items[0].sequence is not None:  # what it is a copy of will not be scored
+                self._twins[source.path, index] = ""
+        return shared
+
+    def _copies(self, marks: Collection[str], source: str) -> Iterator[tuple[_Scored, str]]:
+        """Yields (validation item, a mark) for the copies of the class `source`'s marks."""
+        candidates = {}
+        for mark in marks:
+            candidates |= {(it.source, it.name): it for it in self._owners.get(mark, ())}
+        for scored in candidates.values():
+            if scored.source != source and (shared := copied(scored.marks, marks)):
+                yield scored, min(shared)
+
+    def copies_in(self, used: Used, earlier: Collection[str], where: str) -> Mapping[Any, str]:
+        """{name: its twin} of a validation class's items that are trained on. For rank 0.
+
+        earlier: the digests of earlier training items. where: their twin, for messages.
+        """
+        source, names = used
+        found = {name: twin for (path, name), twin in self.found.items() if path == source.path}
+        if earlier and not self._classes.keys() - {source.path}:  # the search has not read it
+            self._read_scored(source, names)
+        for scored in self._scored.values():
+            if scored.source == source.path and copied(scored.marks, earlier):
+                found.setdefault(scored.name, where)
+        return found
+
+    def check(self, item: Item) -> None:
+        """Raises Skipped if a training item, or its sequence, is a copy of one that is scored."""
+        if not self._owners:
+            return
+        if item.sequence is None:
+            twin = self._twin_of(_marks_in([item]), item.source)
+        else:  # whichever of its frames the sample has
+            key = item.source, item.sequence
+            if key not in self._twins:
+                marks = marks_of(self._classes[item.source], item.sequence)
+                self._twins[key] = self._twin_of(marks, item.source)
+            twin = self._twins[key]
+        if twin:
+            fault = f"{item.where} is a copy of {twin}, which is held out"
+            if not self._has_warned:
+                self._log.warn(f"WARNING: {fault}: such items are skipped")
+            self._has_warned = True
+            raise Skipped(fault)
+
+    def _twin_of(self, marks: Marks, source: str) -> str:
+        own = {mark for mark in set().union(*marks.values()) if mark in self._owners}
+        for scored, _ in self._copies(own, source):
+            if (scored.source, scored.name) not in self.found:
+                return scored.where
+        return ""
+
+
+def _split(names: Names) -> tuple[list[Any], Iterator[Any]]:
+    """Returns up to 256 evenly spaced names, and the others."""
+    stride = max(1, -(-len(names) // _SOME))
+    some = [name for place, name in enumerate(names) if place % stride == 0]
+    return some, (name for place, name in enumerate(names) if place % stride)
+
+
+def _read(source: UserSet, names: list[Any]) -> Iterator[tuple[Any, int, list[Item]]]:
+    """Yields (name, index, the item or some frames of it), with a progress bar."""
+    for name in progress_bar(names, f"looking for copies in {source.name}", unit="item", delay=1):
+        watch.progress()
+        if (index := index_of(name)) is not None:
+            yield name, index, source.peek(index, _FRAMES)
