@@ -16,7 +16,6 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from .errors import plural
 
 A, B = ".lora_A.weight", ".lora_B.weight"  # (rank, inputs) and (outputs, rank)
 
@@ -44,8 +43,8 @@ def add_lora(
     layers: Sequence[str],
     unused: Sequence[nn.Module] = (),
     batch_statistics: bool = True,
-) -> str:
-    """Freezes `model`, adds trainable LoRA factors to its linear `layers`, and returns a log text.
+) -> None:
+    """Freezes `model`, and adds trainable LoRA factors to its linear `layers`.
 
     layers: name patterns, in which `*` also matches dots.
     unused: modules that get no gradient. Their factors stay frozen, because DistributedDataParallel
@@ -56,7 +55,6 @@ def add_lora(
     found = _matching(model, layers)
     if not found:
         raise ValueError(f"lora_layers: no linear layer's name matches {', '.join(layers)}")
-    unmatched = [pattern for pattern in layers if not _matching(model, [pattern])]
     model.requires_grad_(False)
     idle = {module for part in unused for module in part.modules()}
     for name, linear in found.items():
@@ -77,14 +75,11 @@ def add_lora(
         if not batch_statistics:
             norm.eval()
             norm.train = partial(_stay_in_eval_mode, norm)  # type: ignore[method-assign]
-    count = sum(weight.numel() for weight in model.parameters() if weight.requires_grad)
-    line = (
-        f"LoRA of rank {rank} on {plural(len(trained), 'linear layer')}: {count:,} trainable "
-        "parameters"
-    )
-    if unmatched:
-        line += f"\nWARNING: lora_layers: no linear layer's name matches {', '.join(unmatched)}"
-    return line
+
+
+def unmatched(model: nn.Module, layers: Sequence[str]) -> list[str]:
+    """Those of the patterns that match no linear layer."""
+    return [pattern for pattern in layers if not _matching(model, [pattern])]
 
 
 def _matching(model: nn.Module, layers: Sequence[str]) -> dict[str, nn.Linear]:

@@ -1,7 +1,7 @@
 """Tracks where each parameter of a network was loaded from, and which are new and need training."""
 
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from itertools import accumulate
@@ -11,7 +11,7 @@ from weakref import WeakKeyDictionary
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from .lora import add_lora
+from .lora import add_lora, unmatched
 from .scores import aligned
 from .weights import matches
 
@@ -78,7 +78,6 @@ def start_lora(
     model: nn.Module,
     cfg: Any,
     saved: dict[str, Any],
-    warn: Callable[[str], None],
     unused: Sequence[nn.Module] = (),
     batch_statistics: bool = False,
 ) -> None:
@@ -86,11 +85,11 @@ def start_lora(
 
     Parameters that the initial weights lack stay trainable.
     """
+    if not saved and (idle := unmatched(model, cfg.lora_layers)):  # a resume cannot change them
+        raise ValueError(f"lora_layers: no linear layer's name matches {', '.join(idle)}")
     new = new_parameters(model, saved)
-    _, *warnings = add_lora(model, cfg.lora, cfg.lora_layers, unused, batch_statistics).splitlines()
+    add_lora(model, cfg.lora, cfg.lora_layers, unused, batch_statistics)
     train_whole(model, new)
-    for line in warnings:
-        warn(line)
 
 
 @dataclass(frozen=True)
