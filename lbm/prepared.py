@@ -5,7 +5,7 @@ Beside its originals, a copy is read only while those are as NAME/.prepared.json
 """
 
 import os
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from itertools import count, takewhile
 from pathlib import Path
 
@@ -69,29 +69,22 @@ def _is_unchanged(path: Path, recorded: list[int] | None) -> bool:
     return status.st_mtime_ns == recorded[1] or checksum(path) == recorded[2]  # as after cp
 
 
-def first_images(root: Path, names: Iterable[str]) -> Iterator[Image | None]:
-    """Yields the path of each named clip's first frame, or the ID that `prepare` has stored for it.
+def frame_lister(root: Path) -> Callable[[str], Sequence[Image | None]]:
+    """Returns a function from a clip's name to its frames: their paths, or the IDs that `prepare`
+    has stored for them.
 
-    Earlier versions of `prepare` stored no IDs. For such clips, yields None if the original frames
-    are gone.
+    Earlier versions of `prepare` stored only the first frame's ID, or none. The latter gives [None]
+    if the original frames are gone.
     """
     stored_id = load_ids(root)
     is_packed = bool(packed_at(root)[0])  # its frames may be remote, and cannot change
-    for name in names:
-        if is_packed and storage.is_file(root / name / MADE_FROM) and stored_id(name):
-            yield stored_id(name)
-        else:
-            yield next(iter(original_frames(root / name)), stored_id(name))
 
+    def frames_of(name: str) -> Sequence[Image | None]:
+        first = stored_id(name)
+        prefers_ids = is_packed and first and storage.is_file(root / name / MADE_FROM)
+        if not prefers_ids and (originals := original_frames(root / name)):
+            return originals
+        later = (stored_id(f"{name}/{t}") for t in count(1))
+        return [first, *takewhile(bool, later)]
 
-def later_images(root: Path, names: Sequence[str], is_whole: bool = False) -> Iterator[list]:
-    """Yields the frames that tell clips apart that begin alike: the middle one. For a prepared
-    copy, whose frames cannot be looked up later, or with `is_whole`: all but the first.
-    """
-    stored_id = load_ids(root)
-    for name, first in zip(names, first_images(root, names), strict=True):
-        if isinstance(first, Path):
-            frames = original_frames(root / name)
-            yield frames[1:] if is_whole else [frames[len(frames) // 2]]
-        else:
-            yield list(takewhile(bool, map(stored_id, (f"{name}/{t}" for t in count(1)))))
+    return frames_of

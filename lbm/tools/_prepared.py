@@ -18,7 +18,7 @@ from common.files.outputs import Item, Outputs, locked
 from common.files.packed import packed_at
 from common.overlap import id_of, load_ids, save_ids
 
-from ..prepared import ARRAYS, MADE_FROM, first_images, is_current, later_images
+from ..prepared import ARRAYS, MADE_FROM, frame_lister, is_current
 from ..prepared import original_frames, original_tracks, state_of
 from ..readers import find_tracks, list_sequences, load_frames, load_tracks
 
@@ -57,8 +57,9 @@ def prepare(
 
     with locked(out):
         stored_id = load_ids(out)
-        images = zip(names, first_images(root, names), strict=True)
-        ids = {name: image and id_of(image) for name, image in images}
+        frames_of = frame_lister(root)
+        clips = {name: frames_of(name) for name in names}
+        ids = {name: first and id_of(first) for name, (first, *_) in clips.items()}
         items = [_item_of(root / name, quality, in_place) for name in names]
         if not in_place:  # another data set may have sequences of the same names
             items = [
@@ -67,8 +68,8 @@ def prepare(
         outputs.check(items)
         with ThreadPoolExecutor(workers) as pool:  # decoding and writing release the GIL
             list(progress_bar(pool.map(write, items), "prepare", len(items), unit="sequence"))
-        for name, frames in zip(names, later_images(root, names, is_whole=True), strict=True):
-            ids |= {f"{name}/{t}": it for t, it in enumerate([*frames, None], 1)}  # None ends them
+        for name, (_, *later) in clips.items():
+            ids |= {f"{name}/{t}": it for t, it in enumerate([*later, None], 1)}  # None ends them
         save_ids(out, (it for it in ids.items() if done & {it[0], os.path.dirname(it[0])}))
     others = sorted(set(storage.list_folders(out)).difference(names))
     if others := [str(out / name) for name in others if find_tracks(out / name)]:

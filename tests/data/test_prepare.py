@@ -15,7 +15,7 @@ from common.files import packed, storage
 from common.files.disk import image_id
 from common.images import write_image
 from common.tools import commands
-from lbm.prepared import first_images as first_frames
+from lbm.prepared import frame_lister
 from lbm.readers import list_sequences, load_frames, load_tracks
 from mvdiff import train
 from mvdiff.cache import first_images
@@ -129,9 +129,9 @@ def test_in_place_originals_may_be_added_and_deleted(home):
     write_clips(root, "c")
     shutil.rmtree(root / "a/frames")
     assert list(list_sequences(root)) == ["a", "b", "c"] and len(load_frames(root / "a", 2)) == 2
-    assert list(first_frames(root, "ac")) == [first, root / "c/frames/000.png"]
+    assert [frame_lister(root)(name)[0] for name in "ac"] == [first, root / "c/frames/000.png"]
     script(LBM, "prepare", root)
-    assert list(first_frames(root, "ac")) == [first, root / "c/frames/000.png"]
+    assert [frame_lister(root)(name)[0] for name in "ac"] == [first, root / "c/frames/000.png"]
 
 
 def test_each_source_of_one_folder_is_renewed_alone(home):
@@ -161,9 +161,9 @@ def test_a_removed_clip_is_reported_and_its_copy_stays(home, prepared):
 def test_a_copy_needs_neither_its_source_nor_its_image_ids(home, prepared):
     before = values_in(home / "clips")
     (prepared / ".image_ids.json").unlink()  # as earlier versions left it
-    assert list(first_frames(prepared, "a")) == [None]
+    assert frame_lister(prepared)("a") == [None]
     script(LBM, "prepare", home / "clips", "--out", prepared)
-    assert list(first_frames(prepared, "a")) == [image_id(home / "clips/a/frames/000.png")]
+    assert frame_lister(prepared)("a") == list(map(image_id, sorted(home.glob("clips/a/frames/*"))))
     shutil.rmtree(home / "clips")
     assert list(list_sequences(prepared)) == ["a", "b"] and values_in(prepared) == before
 
@@ -171,7 +171,7 @@ def test_a_copy_needs_neither_its_source_nor_its_image_ids(home, prepared):
 @pytest.mark.parametrize("content", ["{", "[]", '{"a": "b"}'])
 def test_damaged_image_ids_warn(prepared, content, capsys):
     (prepared / ".image_ids.json").write_text(content)
-    assert list(first_frames(prepared, "a")) == [None]
+    assert frame_lister(prepared)("a") == [None]
     assert str(prepared) in capsys.readouterr().out
 
 
@@ -196,9 +196,10 @@ def test_a_pack_is_a_snapshot_that_knows_its_images(home, prepared):
     before = values_in(prepared)
     script(LBM, "pack", prepared, home / "pack")
     assert str(home) not in (home / "pack/shards.json").read_text()
+    ids = list(map(image_id, sorted(home.glob("clips/a/frames/*"))))
     change(home / "clips")
     pack = storage.open_root(home / "pack")
-    assert list(first_frames(pack, "a")) == [image_id(home / "clips/a/frames/000.png")]
+    assert frame_lister(pack)("a") == ids
     assert values_in(pack) == before
 
 
