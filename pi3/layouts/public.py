@@ -194,6 +194,8 @@ class VGGTOmega(Scenes, layouts.VGGTOmega):
         self.frame_window = frame_window
 
     def draw(self, rng: Generator, item: int, usable: list[int], count: int) -> list[int]:
+        if len(usable) < len(self.numbers(item)):  # the ranking would lead to the others too
+            return [usable[it] for it in sampling.video_frames(rng, len(usable), count)]
         return ranked_frames(rng, self.neighbours(item), len(usable), count, self.frame_window)
 
     def neighbours(self, item: int) -> Near:

@@ -37,7 +37,7 @@ from common.images import read_image
 from common.tools.results import check_results, what_was_scored
 
 from ..augment import nearest
-from ..eval import report, score_all
+from ..eval import Scored, report, score_all
 from ..inference.network import finite_views, predict_scene
 from ..metrics import pose_accuracy, relative_pose_errors
 from ..model import PATCH, Pi3
@@ -152,7 +152,8 @@ def main() -> None:
     rows, problems = score_all({scene: scene for scene in frames}, score)
     if problems and dist.is_main():
         print("WARNING: some scenes were skipped, so the results are not comparable")
-    report(rows, problems, args.out, summary, "scene", about=what_was_scored(args))
+    scored = Scored(rows, problems, what_was_scored(args))
+    report({Path(args.checkpoint).stem: scored}, args.out, summary, "scene")
 
 
 if __name__ == "__main__":

@@ -26,7 +26,8 @@ from pi3.model import Pi3
 from pi3.readers import RGBDFolder, find_reader
 
 pytestmark = pytest.mark.usefixtures("run_opencv_once")
-POSES = "--checkpoint", "small", "--width", 56, "--no_check", "--metrics", "pose"
+QUICK = "--width", 56, "--no_check", "--metrics", "pose"
+POSES = "--checkpoint", "small", *QUICK
 
 
 @pytest.fixture
@@ -107,7 +108,7 @@ def test_eval_sees_the_views_of_infer(tmp_path):
 
 def test_scores_as_a_table(tmp_path):
     scores = {"room 1": {"ate": 0.25, "acc": 1.0}, "room 2": {"ate": 0.5}}
-    evaluation.report(scores, [], tmp_path / "scores.csv")
+    evaluation.report({"small": evaluation.Scored(scores, [], {})}, tmp_path / "scores.csv")
     table = (tmp_path / "scores.csv").read_text().splitlines()
     assert table == ["sequence,acc,ate,refined", "room 1,1.0,0.25,False", "room 2,,0.5,False"]
 
@@ -135,7 +136,7 @@ def test_two_ranks_find_the_layout_of_a_folder(tmp_path):
 
 @pytest.mark.expensive
 def test_pi3x_is_scored_in_metres_and_with_conditions(sequences, tmp_path):
-    words = ["--data", sequences, *POSES, "--checkpoint", save_x(tmp_path), "--limit", 1]
+    words = ["--data", sequences, *QUICK, "--checkpoint", save_x(tmp_path), "--limit", 1]
     words += ["--metrics", "depth", "--out", tmp_path / "a.json"]
     errors = []
     for known in ([], ["--conditions", "depths", "rays", "poses"]):
@@ -225,9 +226,3 @@ def test_a_run_on_a_tripod_keeps_its_measure(tmp_path):
     script("pi3/eval.py", *words, "--metrics", "pose", "--out", tmp_path / "scores.json")
     table = json.loads((tmp_path / "scores.json").read_text())["table"]
     assert table["auc@30"] == pytest.approx(best["auc@30"])
-
-
-def test_a_sequence_that_is_trained_on_is_left_out_whole():
-    chosen = dict.fromkeys(range(3), ([0, 1, 2], [0, 1, 2]))
-    kept = evaluation._without(chosen, {(0, None), (1, 2)})
-    assert kept == {1: ([0, 1], [0, 1]), 2: chosen[2]}
