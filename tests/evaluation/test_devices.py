@@ -47,7 +47,8 @@ def test_only_the_rank_that_reports_exits_with_1(rank, code, monkeypatch):
     scoring, tools = import_module("pi3.eval"), import_module("mvdiff.tools.data")
     monkeypatch.setattr(dist, "rank", lambda: rank)
     monkeypatch.setattr(tools, "write_cache", lambda *_: ["an unreadable object"])
-    assert runs.call(partial(scoring.report, {}, ["an unreadable sequence"], None)) == code
+    scored = {"small": scoring.Scored({}, ["an unreadable sequence"], {})}
+    assert runs.call(partial(scoring.report, scored, None)) == code
     assert runs.call(tools.main, "cache", "folder") == code
 
 
