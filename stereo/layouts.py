@@ -229,6 +229,12 @@ def parts_of_folders(folders: Sequence[str], trained: Sequence[str] = ()) -> lis
     return [next((it[2] for it in each if is_held_out(*it)), TRAIN) for each in found]
 
 
+def is_flat(folder: str) -> bool:
+    """Whether the folder in a pair's name is the set itself, or a part such as val or trainingH."""
+    found = _PART.fullmatch(folder.rpartition("/")[2].lower())
+    return not folder or bool(found and found[3] in ("", "q", "h", "f"))
+
+
 def _part_folders(path: str) -> Iterator[tuple[str, str, int, str]]:
     """Of each folder in a path that has the word for a part in its name: that name, the path up to
     the word, the part, and the rest of the name.

@@ -12,7 +12,7 @@ from common.bars import progress_bar
 from common.errors import NOT_FINITE
 from common.files import storage
 from common.options import Options
-from common.scores import Measure, Result, metric_table
+from common.scores import Measure, Result
 
 from .. import agreement, baselines, held_out
 from ..draw import held_out_row
@@ -27,6 +27,11 @@ MEASURES = (
     Measure("aj", "AJ", "%", higher_is_better=True),
     Measure("delta_avg", "delta_avg", "%", higher_is_better=True),
     Measure("error", "median error", "px"),
+)
+ALL_MEASURES = (
+    *MEASURES,
+    Measure("oa", "occlusion accuracy", "%", higher_is_better=True),
+    *(Measure(f"delta_{d}", f"within {d} px", "%", higher_is_better=True) for d in THRESHOLDS),
 )
 
 
@@ -119,8 +124,6 @@ def score(
     total = (limit or count_videos(root, dataset)) // dist.world_size()
     with closing(videos):
         for name, sample in progress_bar(videos, "evaluate", total, unit="video", disable=not bar):
-            if name in getattr(root, "left_out", ()):
-                continue
             watch.at(len(rows), f"evaluate {name}")
             start = time.perf_counter()
             points, visible = track(sample["video"], sample["queries"][:, [0, 2, 1]])
@@ -166,10 +169,3 @@ def validate(track: Tracker | LBM, root: str, cfg: Options, drawn: int = 0) -> R
     held_out.wait_for(root)
     options = {"limit": limit, "bar": dist.is_main(), "drawn": drawn, "channels": channels}
     return score(track, root, cfg.val.dataset, **options)
-
-
-def table(results: dict[str, dict]) -> str:
-    """A text table of named results."""
-    others = [Measure("oa", "occlusion accuracy", "%", higher_is_better=True)]
-    others += [Measure(f"delta_{d}", f"within {d} px", "%", 1, True) for d in THRESHOLDS]
-    return metric_table("", [*MEASURES, *others], results)

@@ -215,7 +215,7 @@ def validate(
 ) -> Result:
     """Scores of a method on the validation sets, with pictures of some pairs of the first one."""
     limit = limit_of(cfg)
-    first = sets[0].pairs[: cfg.val.pairs]
+    first = sets[0].scored(cfg.val.pairs)
     rows = {first[place].left: row for row, place in enumerate(chosen(len(first), drawn))}
     pictures, names, samples, means = {}, {}, {}, {}
 
@@ -228,11 +228,10 @@ def validate(
             names[rows[pair.left]] = shown_name(pair)
 
     for source in sets:
-        # All of the reference, as small losses matter there
-        count = None if source.is_reference else cfg.val.pairs
+        pairs = source.scored(cfg.val.pairs)
         root = None if is_class(source.path) else source.path
         read = partial(read_scored, mask=source.mask, max_disparity=limit)
-        scored = score_pairs(run, source.pairs[:count], read, dist.is_main(), draw, root=root)
+        scored = score_pairs(run, pairs, read, dist.is_main(), draw, root=root)
         for reason in scored["unreadable"].values():
             say(f"WARNING: skipped a validation pair: {reason}")
         for row in scored["per_pair"]:
