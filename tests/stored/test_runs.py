@@ -15,7 +15,7 @@ import pytest
 import runs
 import surface
 import torch
-from archives import BESIDE, INDEXES, SYSTEMS, VERSIONS, all_stored, find_archive, since
+from archives import BESIDE, INDEXES, LISTS, SYSTEMS, VERSIONS, all_stored, find_archive, since
 from edits import Edited
 from repetitions import long_only
 from stored_runs import HERE, ROUNDING, check_third_step, stored_run
@@ -97,6 +97,7 @@ def test_ci_resumes_a_run_of_every_format(tmp_path):
 def test_nothing_is_stored_that_no_test_opens():
     """Tests open every archive that `all_stored` finds."""
     opened = {HERE / version / "indexes.tar.xz" for version in INDEXES}
+    opened.add(HERE / LISTS / "lists.tar.xz")
     opened |= {HERE / "a23c528" / system / "own.yaml" for system in SYSTEMS}  # test_kept_recipes
     for name, others in BESIDE.items():
         for system, version in all_stored(f"{name}.tar.xz"):
