@@ -9,7 +9,7 @@ both sides, it reads the other training items too. A class of over 20,000 items 
 and the log says so. A copy that the search has missed is skipped when the training reaches it.
 """
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import PurePath
 from typing import Any, NamedTuple
@@ -48,12 +48,15 @@ def marks_of(source: UserSet, index: int) -> Marks:
 def _marks_in(items: Iterable[Item]) -> Marks:
     """items: an item, or frames of a sequence."""
     marks: Marks = defaultdict(set)
+    paths: Counter[str] = Counter()
     for item in items:
         if images := [it for it in item.excerpts(_IMAGES) if it.min() < it.max()]:  # not blank
             marks["image"].add(digest_of(images))
             for frame in item.frames_of("video"):
                 marks["frame"].add(digest_of([excerpt(frame)])[:16])  # the list has millions
-        if path := str(item.value("path", "")):
+        paths[str(item.value("path", ""))] += 1
+    for path, count in paths.items():
+        if path and count == 1:  # several frames share that of a video, which may be split in two
             marks["path"].add(path)
     return dict(marks)
 
@@ -181,8 +184,9 @@ class OverlapCheck:
             key = item.source, item.sequence
             if key not in self._twins:
                 marks = marks_of(self._classes[item.source], item.sequence)
-                self._twins[key] = self._twin_of(marks, item.source)
-            twin = self._twins[key]
+                if marks:  # else the read has failed, and may succeed next time
+                    self._twins[key] = self._twin_of(marks, item.source)
+            twin = self._twins.get(key, "")
         if twin:
             fault = f"{item.where} is a copy of {twin}, which is held out"
             if not self._has_warned:
