@@ -11,6 +11,7 @@ import threading
 import time
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from unittest import mock
 
 import numpy as np
@@ -24,8 +25,11 @@ from trivial_runs import files_in, refusal, steps_in, table, weight_in
 from trivial_runs import home as home
 from trivial_runs import train as train
 
-from common import checkpoint, config, optim, resume, watch
+from common import checkpoint, config, optim, overlap, resume, watch
 from common.files import disk
+from common.log import Logger
+from common.run_data import Opened
+from common.workspace import Workspace
 from pi3 import train as pi3_train
 
 # ------------------------------------------------------------------------------ nothing is lost
@@ -363,6 +367,103 @@ def test_a_loaded_run_does_not_depend_on_its_files(train):
     whole = train(workspace="whole")
     train(max_steps=2)
     assert train(after_step=overwrite).weights[8] == whole.weights[8]
+
+
+# ------------------------------------------------------------------------------ trained_on.json
+
+
+@pytest.fixture
+def images(monkeypatch):
+    """Gives each run the training images with the IDs `ids`. Reading one waits for `may_read`."""
+    images = SimpleNamespace(ids=[(1, 1)], may_read=threading.Event())
+    images.may_read.set()
+    open_sets = trivial.open_sets
+
+    def with_images(*arguments):
+        sets = open_sets(*arguments)
+        files = overlap.SampleFiles(1, [(str(it), it) for it in images.ids].copy)
+        sets.opened.append(Opened("data.root", None, list, list, files=files))
+        return sets
+
+    def id_of(image):
+        assert images.may_read.wait(20)
+        return image
+
+    monkeypatch.setattr(trivial, "open_sets", with_images)
+    monkeypatch.setattr(overlap, "id_of", id_of)
+    return images
+
+
+def listed(run: str) -> frozenset:
+    return overlap.read_trained(run, pytest.fail).images
+
+
+def after_saves(work):
+    """An `after_step` that calls work(step) from step 4 on, when step 2 is on the disk."""
+    return lambda step: step >= 4 and work(step)
+
+
+@pytest.mark.parametrize("end", ["finished", "signal", "error"])
+def test_saves_do_not_wait_for_the_list_but_the_end_does(train, images, monkeypatch, end):
+    images.may_read.clear()
+    seen = []
+
+    def at_step(step):
+        seen.append((2 in steps_in("run"), listed("run")))
+        if end == "signal":
+            os.kill(os.getpid(), signal.SIGTERM)
+        if end == "error":
+            raise OSError("the data is gone")
+
+    def read_once_awaited(workspace):
+        images.may_read.set()
+        wait_for_list(workspace)
+        seen.append(listed("run"))
+
+    wait_for_list = Workspace._wait_for_list
+    monkeypatch.setattr(Workspace, "_wait_for_list", read_once_awaited)
+    outcome = train(after_step=after_saves(at_step))
+    assert (bool(outcome.exit_code), bool(outcome.failure)) == (end == "signal", end == "error")
+    assert seen[0] == (True, set()) and seen[-1] == {(1, 1)}
+
+
+@pytest.mark.parametrize("start", [{"init": "first"}, {"checkpoint": "first:2"}])
+def test_no_checkpoint_is_saved_before_the_earlier_runs_list(train, images, start):
+    """After a kill, a resume reads only the run's own list."""
+    train(workspace="first", keep_last=0)
+    images.ids = [(2, 2)]
+    images.may_read.clear()
+    seen = []
+
+    def at_step(step):
+        seen.append(listed("run"))
+        images.may_read.set()
+
+    train(after_step=after_saves(at_step), **start)
+    assert seen[0] == {(1, 1)}
+    assert listed("run") == {(1, 1), (2, 2)} and listed("first") == {(1, 1)}
+
+
+@pytest.mark.parametrize("init", [None, "run"])
+def test_a_new_run_in_the_same_workspace_keeps_the_earlier_list(train, images, init):
+    train()
+    images.ids = [(2, 2)]
+    train(checkpoint="none", init=init, lr=0.1)
+    assert listed("run/earlier_1") == {(1, 1)}
+    assert listed("run") == ({(1, 1), (2, 2)} if init else {(2, 2)})
+
+
+def test_only_a_further_image_counts_as_progress_of_the_list(home, monkeypatch):
+    """The watchdog must end a run whose disk hangs, but not one whose disk is slow."""
+    workspace = Workspace(trivial.parse(["workspace=run"], home), Logger("run"))
+    counts = [1, 2, 2, 2, 3]
+    sets = SimpleNamespace(write_known=str, count_read=partial(counts.pop, 0))
+    workspace._start_list(sets, str)
+    monkeypatch.setattr("common.workspace.wait", lambda *_, **__: SimpleNamespace(not_done=counts))
+    monkeypatch.setattr(watch, "progress", progress := mock.Mock())
+    workspace._wait_for_list()
+    workspace._lister.shutdown()
+    assert progress.call_count == 3
 
 
 # ------------------------------------------------------------------------------ network disks
