@@ -47,9 +47,9 @@ def _find(
     by_run = {name: held_out.copies_of(trained, f"in {name}") for name, trained in lists.items()}
     unread = []
     for opened in held_out.sets:
-        if opened.user_set:
-            unread += _check_class(opened, lists, by_run, limit)
-            _tell_of_unlisted(lists)
+        unread += _check_class(opened, lists, by_run, limit)
+    if any(opened.user_set for opened in held_out.sets):
+        _tell_of_unlisted(lists)
     for found in by_run.values():
         held_out.found = found | held_out.found
     if not held_out.found:

@@ -205,6 +205,36 @@ def test_a_sample_that_never_reads_fails_with_its_reasons(workers):
     assert "killed" not in str(error.value) and "Traceback" not in str(error.value)
 
 
+def with_faults(*faults: Exception):
+    """Returns a `read` whose first attempts raise these."""
+
+    def read(key, attempt):
+        if attempt < len(faults):
+            raise faults[attempt]
+        return {"attempt": attempt}
+
+    return read
+
+
+@pytest.mark.parametrize("count", [1, 30])
+def test_a_skipped_sample_is_replaced_by_the_next_attempt_and_is_not_unreadable(count):
+    log = Logger("unused")
+    read = with_faults(*[data.Skipped("a copy")] * count)
+    (batch,) = next(batches(read, singles(1), log, max_bad_fraction=0))
+    assert batch["attempt"].tolist() == [count] and log.bad_samples == 0
+
+
+def test_an_unreadable_sample_among_skipped_ones_is_counted():
+    read = with_faults(data.Skipped("a copy"), OSError("a.png"), data.Skipped("a copy"))
+    sample = data.Guarded(read)[0]
+    assert sample["attempt"] == 3 and len(sample["bad"]) == 1 and "a.png" in sample["bad"][0]
+
+
+def test_a_set_of_skipped_samples_ends_the_run():
+    with pytest.raises(dist.Failure, match=r"a copy.*--val null"):
+        data.Guarded(with_faults(*[data.Skipped("a copy")] * 999))[0]
+
+
 def test_bad_samples_are_named_once_and_limited(capsys):
     """A few samples are bad at first, then every other read fails."""
 

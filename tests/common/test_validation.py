@@ -359,11 +359,28 @@ def test_the_table_progress_json_and_the_card_have_the_score_of_the_named_weight
     assert progress["scores"][str(progress["best"])]["own"]["error"] == error
     rows = {line.split()[0]: line for line in outcome.output.splitlines() if line}
     assert f"{error:#.4g}" in rows["error"].split()
-    command = ["python", "mine/eval.py", "--checkpoint", "my run/checkpoint/best.pt"]
+    command = ["python", "mine/eval.py", "--checkpoint"]
+    command += ["my run/checkpoint/start.pt", "my run/checkpoint/best.pt"]
     assert shlex.split(rows["Evaluate:"])[1:] == [*command, "--data", "val.json"]
     assert command[-1] in rows["Weights:"] and weight_in(command[-1]) == outcome.weights[2]
     card = provenance.of_weights("my run", str)["scores"]
     assert card["step"] == 2 and card["sets"]["own"]["now"]["error"] == error
+
+
+@pytest.mark.parametrize(
+    "options, initial",
+    [
+        ({}, []),
+        ({"init": "a.pt"}, ["run/checkpoint/start.pt"]),
+        ({"init": "a.pt", "val.first": "false"}, ["a.pt"]),
+    ],
+)
+def test_the_command_compares_a_fine_tuning_with_its_initial_weights(train, options, initial):
+    train(max_steps=4, **options)
+    resumed = train(**options)
+    words = shlex.split(resumed.output.partition("Evaluate: ")[2])
+    assert words[2:-2] == ["--checkpoint", *initial, "run/checkpoint/best.pt"]
+    assert all(weight_in(name) == weight_in("a.pt") for name in initial)
 
 
 def test_samples_are_drawn_side_by_side():
