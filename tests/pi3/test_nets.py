@@ -7,7 +7,7 @@ from scipy.spatial.transform import Rotation
 from torch import nn
 
 from bench.imagined_gpu import Probe
-from pi3.nets.conv_head import ConvHead
+from pi3.nets.conv_head import ConvHead, ResidualConv
 from pi3.nets.feature_store import FeatureStore
 from pi3.nets.geometry import nearest_rotation, transform, unproject, usual_shape
 from pi3.nets.given import known_views
@@ -182,3 +182,10 @@ def test_unusual_cameras_get_no_warning():
     tile = [[500, 0, 0.5], [0, 500, 0.5], [0, 0, 1]]
     for camera in (K, tile, K + 3 * np.eye(3, k=1), K + NOISE[:3, :3], None):
         known_views([(480, 640, 3)] * 2, (28, 14), intrinsics=[K, camera])
+
+
+@pytest.mark.parametrize("width, groups", [(1, 1), (8, 1), (56, 1), (64, 4), (256, 16)])
+def test_a_convolutional_head_has_any_width(width, groups):
+    block = ResidualConv(width)
+    assert block.layers[3].num_groups == groups
+    assert block(torch.randn(1, width, 3, 3)).isfinite().all()
