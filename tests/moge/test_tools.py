@@ -559,6 +559,16 @@ def test_convert_follows_the_split_of_the_folders(tmp_path, folders, val, traine
     assert trained_on(tmp_path / "out") == set(trained.split())
 
 
+def test_convert_takes_scenes_in_held_out_folders(tmp_path):
+    for name in ("train/hall", "val/hall", "test/yard"):
+        frames(tmp_path / "raw" / name, "b")
+        (tmp_path / "raw" / name / "color/a.png").unlink()  # equal in folders of equal names
+    for _ in range(2):
+        assert convert(tmp_path / "raw") == 0
+        assert split_of(tmp_path / "out") == [["train/hall/b"], ["val/hall/b"]]
+    assert trained_on(tmp_path / "out") == {"train/hall/b"}
+
+
 def test_index_is_advised_only_where_it_helps(tmp_path):
     out = tmp_path / "out"
     convert(frames(tmp_path / "room", "ab"))
