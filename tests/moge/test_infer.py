@@ -24,6 +24,7 @@ from common.tensors import read_metadata
 from moge import infer
 from moge.draw import unproject
 from moge.inference import mesh, pseudo_labels, video
+from moge.model import MoGeV1
 from moge.nets.panorama import panorama_directions
 from moge.weights import load_model
 
@@ -383,3 +384,28 @@ def test_another_input_of_the_same_name_replaces_no_result(names, tmp_path):
     assert call(infer.main, shutil.move(first, tmp_path / "moved"), *words) == 0
     assert call(infer.main, second, *words, "--overwrite") == 0
     assert files_in(tmp_path / "out/a") != earlier
+
+
+def test_further_outputs_are_written_for_ordinary_images(tmp_path, monkeypatch, capsys):
+    def forward(self, image, num_tokens, original=MoGeV1.forward):
+        return original(self, image, num_tokens) | {"my/red": image[:, 0]}
+
+    monkeypatch.setattr(MoGeV1, "forward", forward)
+    monkeypatch.setattr(MoGeV1, "output_keys", ("my/red",))
+    image = np.random.default_rng(0).integers(0, 256, (32, 64, 3), np.uint8)
+    write_image(tmp_path / "a.png", image)
+    words = (tmp_path / "a.png", *SMALL, "--num_tokens", 16, "--out", tmp_path / "out")
+    file = tmp_path / "out/a/further_my%2Fred.npy"
+    for _ in range(2):  # the second time, the file is known as the command's own
+        assert call(infer.main, *words) == 0
+        np.testing.assert_allclose(np.load(file), image[..., 0] / 255, atol=1e-6)
+    np.save(file, [1])
+    with pytest.raises(ValueError, match="further_my"):
+        call(infer.main, *words)
+    file.unlink()
+    assert call(infer.main, *words, "--no_maps") == 0 and not file.exists()
+
+    make_video(tmp_path / "b.mp4", [image] * 2)
+    capsys.readouterr()
+    assert call(infer.main, tmp_path / "b.mp4", *words[1:]) == 0
+    assert "my/red" in capsys.readouterr().out
