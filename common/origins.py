@@ -13,7 +13,7 @@ from torch.optim import Optimizer
 
 from .lora import add_lora, unmatched
 from .scores import aligned
-from .weights import matches
+from .weights import matches, uncompiled
 
 if TYPE_CHECKING:  # inference needs no log
     from .log import Logger
@@ -38,7 +38,8 @@ class Origins:
     trained_whole: list[str] = field(default_factory=list)
 
     def of(self, name: str) -> str:
-        paths = reversed(["", *accumulate(name.split("."), "{}.{}".format)])  # a.b.c, a.b, a, ""
+        parts = uncompiled(name).split(".")  # a part may have been compiled since it was loaded
+        paths = [name, *reversed(["", *accumulate(parts, "{}.{}".format)])]  # a.b.c, a.b, a, ""
         return str(next((self.sources[path] for path in paths if path in self.sources), NEW))
 
 
@@ -51,6 +52,16 @@ def origins_of(model: nn.Module) -> Origins:
     return _origins.setdefault(model, Origins())
 
 
+def fitting(model: nn.Module, weights: dict[str, Tensor], origin: object) -> dict[str, object]:
+    """Returns {name: `origin`} for each parameter that `weights` contains with the right shape.
+
+    origin: where `weights` were loaded from.
+    """
+    shapes = {name: value.shape for name, value in weights.items()}
+    own = {uncompiled(name): value.shape for name, value in model.named_parameters()}
+    return {name: origin for name in own if shapes.get(name) == own[name]}
+
+
 def new_parameters(model: nn.Module, saved: dict[str, Any]) -> list[str]:
     """Returns the trainable parameters that the initial weights lack; [] if nothing was loaded.
 
@@ -60,7 +71,7 @@ def new_parameters(model: nn.Module, saved: dict[str, Any]) -> list[str]:
         return saved["about"].get("trained_whole", [])
     origins = origins_of(model)
     names = [name for name, weight in model.named_parameters() if weight.requires_grad]
-    return [name for name in names if origins.sources and origins.of(name) in UNTRAINED]
+    return [uncompiled(it) for it in names if origins.sources and origins.of(it) in UNTRAINED]
 
 
 def train_whole(model: nn.Module, names: Sequence[str]) -> None:

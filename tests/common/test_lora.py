@@ -1,6 +1,7 @@
 """LoRA: only the factors train, and files with and without them give the same network."""
 
 import copy
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -9,6 +10,8 @@ from torch import Tensor, nn
 
 from common import lora
 from common.log import Logger
+from common.optim import parameter_groups
+from common.origins import fitting, origins_of, start_lora
 from common.weights import read_tensors
 from mvdiff.weights import write_part
 
@@ -32,6 +35,37 @@ def test_factors_change_nothing_at_first_and_merge_to_what_they_have_learnt():
     torch.testing.assert_close(plain(x), model(x))
     with pytest.raises(ValueError, match=r"lora_layers: no linear layer's name matches \*\.attn"):
         lora.add_lora(plain, 2, ["*.attn"])
+
+
+def test_a_pattern_without_a_layer_is_refused_unless_a_stored_run_has_it():
+    cfg = SimpleNamespace(lora=2, lora_layers=["0", "*.attn"])
+    with pytest.raises(ValueError, match=r"lora_layers.* \*\.attn$"):
+        start_lora(network(), cfg, {})
+    model = network()
+    start_lora(model, cfg, {"about": {}})
+    assert isinstance(model[0], lora.LoRALinear)
+
+
+def test_a_group_for_factors_may_be_empty_only_without_lora():
+    model = network()
+    groups = lambda pattern: [{"params": {"include": [pattern]}, "lr": 0.1}, {"lr": 0.01}]
+    assert [it["lr"] for it in parameter_groups(model, groups("*lora_*"))] == [0.01]
+    lora.add_lora(model, 2, ["*"])
+    assert [it["lr"] for it in parameter_groups(model, groups("*lora_*"))] == [0.1]
+    with pytest.raises(ValueError, match=r"params\.0.*lora_\*"):
+        parameter_groups(model, groups("lora_*"))
+
+
+def test_of_a_compiled_part_only_what_is_new_trains_whole():
+    model = network()
+    weights = model.state_dict()
+    del weights["1.1.bias"]
+    model[1] = torch.compile(model[1], backend="eager")
+    origins_of(model).sources = fitting(model, weights, "small")
+    start_lora(model, SimpleNamespace(lora=2, lora_layers=["0"]), {})
+    trained = [name for name, value in model.named_parameters() if value.requires_grad]
+    assert trained == ["0.lora_A.weight", "0.lora_B.weight", "1._orig_mod.1.bias"]
+    assert origins_of(model).trained_whole == ["1.1.bias"]
 
 
 def test_mvdiffs_pipeline_has_the_update(tmp_path):

@@ -1,6 +1,7 @@
 """The saved state of optimizers, and the moving average of weights."""
 
 import weakref
+from copy import deepcopy
 
 import pytest
 import torch
@@ -101,6 +102,93 @@ def test_new_betas_act_unless_the_scheduler_cycles_them(kind):
             resumed(kind, ["betas"], betas=(0.5, 0.7))
     else:
         assert resumed(kind, ["betas"], betas=(0.5, 0.7))[1]["betas"] == (0.5, 0.7)
+
+
+def warm_up_then_cosine(optimizer, steps: int):
+    parts = [lr_scheduler.LinearLR(optimizer, total_iters=2)]
+    parts.append(lr_scheduler.CosineAnnealingLR(optimizer, steps - 2))
+    return lr_scheduler.SequentialLR(optimizer, parts, [2])
+
+
+WITH_LENGTH = {
+    "cosine": lr_scheduler.CosineAnnealingLR,
+    "one cycle": lambda it, steps: lr_scheduler.OneCycleLR(it, 0.1, total_steps=steps),
+    "linear": lambda it, steps: lr_scheduler.LinearLR(it, 1.0, 0.1, total_iters=steps),
+    "polynomial": lr_scheduler.PolynomialLR,
+    "sequential": warm_up_then_cosine,
+    "step at the half": lambda it, steps: lr_scheduler.MultiStepLR(it, [steps // 2]),
+}
+WITHOUT_LENGTH = {
+    "exponential": lambda it, _: lr_scheduler.ExponentialLR(it, 0.5),
+    "step": lambda it, _: lr_scheduler.StepLR(it, 2),
+    "lambda": lambda it, _: lr_scheduler.LambdaLR(it, lambda step: 1 / (1 + step)),
+    "plateau": lambda it, _: lr_scheduler.ReduceLROnPlateau(it, factor=0.5, patience=0),
+    "cyclic": lambda it, _: lr_scheduler.CyclicLR(it, 0.1, 0.2, step_size_up=2),
+    "restarts": lambda it, _: lr_scheduler.CosineAnnealingWarmRestarts(it, 2),
+    "fixed steps": lambda it, _: lr_scheduler.MultiStepLR(it, [2, 4]),
+}
+RESUMES = ["usual", "without stored settings", "scheduler first"]
+
+
+def three_steps(kind: str, length: int, saved: dict | None = None, how: str = "usual") -> dict:
+    """The state after three more steps of a run that began with a length of 8, with its rates."""
+    model = nn.Linear(1, 1)
+    optimizer = torch.optim.AdamW(model.parameters(), 0.1)
+    scheduler = (WITH_LENGTH | WITHOUT_LENGTH)[kind](optimizer, length)
+    if saved:
+        if how == "without stored settings":
+            del saved["optimizers"][0]["schedulers"]
+        if how == "scheduler first":
+            scheduler.load_state_dict(deepcopy(saved["scheduler"]))
+        load_state_dicts(model, [optimizer], saved["optimizers"], ["steps"] * (length != 8))
+        scheduler.load_state_dict(saved["scheduler"])
+    optim.state_dicts(model, [optimizer])  # as for `workspace.begin`
+    rates = []
+    for _ in range(3):
+        optimizer.step()
+        scheduler.step(*[1.0] * (kind == "plateau"))
+        rates.append(optimizer.param_groups[0]["lr"])
+    states = optim.state_dicts(model, [optimizer])
+    return {"optimizers": states, "scheduler": scheduler.state_dict(), "rates": rates}
+
+
+def straight_rates(kind: str, length: int) -> list[float]:
+    """After the steps 4 to 6 of a run that never stops."""
+    optimizer = torch.optim.AdamW(nn.Linear(1, 1).parameters(), 0.1)
+    scheduler = (WITH_LENGTH | WITHOUT_LENGTH)[kind](optimizer, length)
+    rates = []
+    for _ in range(6):
+        optimizer.step()
+        scheduler.step(*[1.0] * (kind == "plateau"))
+        rates.append(optimizer.param_groups[0]["lr"])
+    return rates[3:]
+
+
+@pytest.mark.parametrize("how", RESUMES)
+def test_every_scheduler_resumes_unchanged(how):
+    for kind in WITH_LENGTH | WITHOUT_LENGTH:
+        assert three_steps(kind, 8, three_steps(kind, 8), how)["rates"] == straight_rates(kind, 8)
+
+
+@pytest.mark.parametrize("how", RESUMES)
+def test_a_longer_run_does_not_keep_a_schedulers_old_length(how):
+    for kind in WITH_LENGTH:
+        with pytest.raises(ValueError, match="PyTorch scheduler"):
+            three_steps(kind, 16, three_steps(kind, 8), how)
+    resumed_once = three_steps("cosine", 8, three_steps("cosine", 8), how)
+    with pytest.raises(ValueError, match="PyTorch scheduler"):
+        three_steps("cosine", 16, resumed_once)
+
+
+@pytest.mark.parametrize("how", RESUMES)
+def test_a_scheduler_without_a_length_trains_for_longer(how):
+    for kind in WITHOUT_LENGTH:
+        saved = three_steps(kind, 8)
+        if kind == "fixed steps" and how != "usual":  # nothing tells them from those of a length
+            with pytest.raises(ValueError, match="length"):
+                three_steps(kind, 16, saved, how)
+        else:
+            assert three_steps(kind, 16, saved, how)["rates"] == straight_rates(kind, 16)
 
 
 # ------------------------------------------------------------------------------ the average

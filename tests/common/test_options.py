@@ -444,6 +444,16 @@ def test_a_file_may_keep_what_the_user_has_turned_off(text, typed, file):
     assert refuse_idle(cfg, IDLE) is None
 
 
+def test_the_section_of_init_excuses_a_files_value_only_by_turning_something_off(file):
+    idle = [("data.pixel_count_range", "data.resolution is set")]
+    idle += [("loss.confidence", "model.train_conf is off")]
+    own = f"--config={ROOT}/pi3/configs/own.yaml"
+    start = lambda text: parse_for("pi3", own, file(text), "--init", "small")
+    refuse_idle(start("loss.confidence: 0.37"), idle)
+    with pytest.raises(ValueError, match=r"pixel_count_range in .*yaml has no effect"):
+        refuse_idle(start("data.pixel_count_range: [20000, 30000]"), idle)
+
+
 @pytest.mark.parametrize(
     "name, key, size", [("moge", "image_sizes", [[140, 140]]), ("pi3", "resolution", [140, 140])]
 )
