@@ -1,5 +1,6 @@
 """A shared config file has a value for a feature, and one arm of an ablation turns that feature
-off. No rule of `refuse_idle` may refuse the arm.
+off. No rule of `refuse_idle` may refuse the arm. But if the section of `init` only sets another
+value, which leaves the file's without effect, the row ends with `refused`.
 """
 
 from importlib import import_module
@@ -47,16 +48,16 @@ lbm | data.whole_frame=true data.stretch_above=1.7 | data.whole_frame=false
 stereo | encoder_lr=0.00013 | freeze_encoder=true
 stereo | loss.stereo.sequence.params.gamma=0.77 | loss.stereo.sequence.weight=0 train_iters=2
 stereo | loss.stereo.sequence.params.gamma=0.77 | train_iters=1
-+ stereo | loss.stereo.sequence.params.gamma=0.77 | init=small
++ stereo | loss.stereo.sequence.params.gamma=0.77 | init=small | refused
 + stereo | data.replay=0.3 loss.replay.a=TERM | data.replay=0
 + stereo | data.datasets=TWO loss.other.a=TERM | data.datasets.1.weight=0
 stereo | data.image_augmentation=[eraser] data.erase_scale=0.37 | data.image_augmentation=[]
 stereo | data.stereo_augmentation=true data.flip_probability=0.37 | data.stereo_augmentation=false
 stereo | data.erase_scale=0.37 | data.datasets.0.image_augmentation=[]
-stereo | data.erase_scale=0.37 | init=small
+stereo | data.erase_scale=0.37 | init=small | refused
 stereo | data.image_augmentation=[eraser] | data.datasets.0.image_augmentation=[]
 stereo | data.aspect_ratio_range=[1.1,1.7] | data.image_sizes=[[64,32]]
-stereo | data.aspect_ratio_range=[1.1,1.7] | init=small
+stereo | data.aspect_ratio_range=[1.1,1.7] | init=small | refused
 stereo | amp=on amp_dtype=fp16 | amp=off
 stereo | optimizer.no_decay_1d=false | weight_decay=0
 stereo | val.pairs=3 val.iters=3 | val=null
@@ -69,7 +70,7 @@ moge | optimizer.params=GROUPS | lora=2
 + moge | optimizer.params=FACTORS lora=2 | lora=null
 moge | encoder_lr=0.00013 | lr_scheduler.params.lr_lambda=['1','0']
 moge | data.area_range=[3000,4000] data.aspect_ratio_range=[1.1,1.7] | data.image_sizes=[[56,42]]
-+ moge | data.area_range=[3000,4000] | init=small
++ moge | data.area_range=[3000,4000] | init=small | refused
 moge | low_resolution_training_steps=37 | model.num_tokens_range=[12,12]
 + moge | low_resolution_training_steps=37 | init=small
 moge | loss.synthetic.patch_4.params.level=3 | loss.synthetic.patch_4.weight=0
@@ -93,7 +94,7 @@ pi3 | data.weights.wai=1 data.wai.half_pixel=true | data.weights.wai=0
 + pi3 | val.samples.wai=2 data.wai.half_pixel=true | val=null
 pi3 | val.samples.wai=2 data.wai.half_pixel=true | val.samples.wai=0
 pi3 | data.pixel_count_range=[1000,2000] data.num_resolution=3 | data.resolution=[42,28]
-pi3 | data.pixel_count_range=[1000,2000] | init=small
+pi3 | data.pixel_count_range=[1000,2000] | init=small | refused
 pi3 | data.aug_focal=0.77 data.aug_crop=7 | data.augment=false
 pi3 | loss.points=0.37 model.use_global_points=true | model.network=pi3x PI3X
 pi3 | loss.metric=0.37 conditions.rays=0.37 | model.network=pi3
@@ -114,7 +115,7 @@ mvdiff | camera_lr=3.7 | lora=2
 mvdiff | noise.drop_type=drop_joint | noise.drop_rate=0
 mvdiff | noise.drop_type=drop_joint noise.drop_rate=0.37 | noise.drop_conditions=false
 mvdiff | noise.timestep_sharing=row loss.snr_gamma=3.7 | noise.one_step=true
-+ mvdiff | loss.snr_gamma=3.7 | init=base
++ mvdiff | loss.snr_gamma=3.7 | init=base | refused
 mvdiff | loss.snr_rule=paper | loss.snr_gamma=null
 mvdiff | model.sparse_mv_attention=true | model.multiview_attention=false
 mvdiff | warmup_steps=37 | lr_scheduler=constant
@@ -144,7 +145,7 @@ def options_in(text: str, data) -> dict[str, str]:
 def test_an_arm_may_turn_off_what_the_shared_file_configures(
     row, command, tmp_path, tmp_path_factory, monkeypatch, request
 ):
-    name, *columns = row.split(" | ")
+    name, *columns = row.removesuffix(" | refused").split(" | ")
     data = tiny_data(tmp_path_factory, name)
     shared, arm = (options_in(text, data) for text in columns)
     trainer = import_module(f"{name}.train")
@@ -172,7 +173,8 @@ def test_an_arm_may_turn_off_what_the_shared_file_configures(
         monkeypatch.setattr(
             Schema, "is_shipped", lambda schema, it: it == tiny_file or is_shipped(schema, it)
         )
-    with pytest.raises(Started):
+    refusal = pytest.raises(ValueError, match=rf"{min(shared)} in .*shared\.yaml")
+    with refusal if row.endswith("refused") else pytest.raises(Started):
         call(trainer.main, *words, "--config", file, *(f"{k}={it}" for k, it in arm.items()))
 
 

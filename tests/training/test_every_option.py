@@ -63,9 +63,6 @@ EXCEPTIONS = {
         "moge-no-normals loss.synthetic.normal.function=edge_loss",  # of a term with weight 0
         "mvdiff-base loss.snr_gamma=null",
     ],
-    ("ACCEPTED", "one of the patterns acts, and a warning names the other"): [
-        "mvdiff-tiny ?lora=2&lora_layers=[*.to_q,*.too_v]",
-    ],
     ("UNUSED", "a single frame has no memory, and the run names its layers"): [
         "lbm-tiny data.frames=1"
     ],
