@@ -144,10 +144,17 @@ def with_held_out(sets: RunData, held_out: list[dict]) -> RunData:
     return sets
 
 
-def without_images(entries: list[dict], places: Iterable[Places]) -> list[dict]:
-    """The sets that are left without the images at these places of each."""
+def choose_images(entry: dict, copies: Places | None = None, limit: int | None = None) -> dict:
+    """A set with the images to score: the first `limit` of those that are not at these places."""
+    return entry | {"images": kept(entry["images"], copies or set())[:limit]}
+
+
+def without_images(
+    entries: list[dict], places: Iterable[Places], limit: int | None = None
+) -> list[dict]:
+    """The sets that `choose_images` leaves an image of. places: of the copies in each."""
     parts = zip(entries, places, strict=True)
-    entries = [entry | {"images": kept(entry["images"], left_out)} for entry, left_out in parts]
+    entries = [choose_images(entry, copies, limit) for entry, copies in parts]
     return [entry for entry in entries if entry["images"]]
 
 
@@ -369,7 +376,7 @@ def validate(
     method: Method, sets: list[dict], cfg: config.Config, device: torch.device, drawn: int = 0
 ) -> Result:
     """Means over the sets, {"NAME/metric": ...} of each of several, and pictures of the first."""
-    first = sets[0]["images"][: cfg.val.images]
+    first = choose_images(sets[0], limit=cfg.val.images)["images"]
     places = {first[place][1]: row for row, place in enumerate(chosen(len(first), drawn))}
     pictures, samples, results = {}, {}, {}
 
@@ -381,7 +388,7 @@ def validate(
 
     for entry in sets:
         if entry["name"] != "reference":  # which needs them all, to tell small losses
-            entry = entry | {"images": entry["images"][: cfg.val.images]}
+            entry = choose_images(entry, limit=cfg.val.images)
         rows = score({"model": method}, entry, device, write=draw)
         results[entry["name"]] = means(rows)
         results[entry["name"]].pop("seconds", None)

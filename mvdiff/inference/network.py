@@ -8,6 +8,7 @@ import torch
 from common import config, dist
 from common.borrowed import borrowing
 from common.settings import fill_in
+from common.tools.compare import add_checkpoints
 from common.tools.inference import add_device_options
 from common.weights import NAMES
 
@@ -16,12 +17,17 @@ from ..weights import Networks, check_resolution, load_model
 from . import settings
 
 
-def add_network_options(parser: argparse.ArgumentParser, names: str = NAMES) -> None:
-    """Adds the model options of eval.py and infer.py."""
+def add_network_options(
+    parser: argparse.ArgumentParser, names: str = NAMES, several: bool = False
+) -> None:
+    """Adds the model options of eval.py and infer.py. several: --checkpoint takes a list."""
     add = parser.add_argument
     count = config.number(int, 1)
     words = f"{names}. A folder with unet/ vae/ image_encoder/ scheduler/ works too"
-    add("--checkpoint", default="base", help=words)
+    if several:
+        add_checkpoints(parser, words)
+    else:
+        add("--checkpoint", default="base", help=words)
     add("--unet", help="load the UNet from another folder or checkpoint")
     add("--variant", help="ignored; .fp16 files are found automatically")
     add("--resolution", type=count, help="image size in pixels; default: as in training")

@@ -4,7 +4,7 @@ import math
 from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import closing
 from contextvars import copy_context
-from itertools import chain, islice
+from itertools import chain
 
 import numpy as np
 import torch
@@ -45,7 +45,6 @@ def evaluate(
     device: torch.device,
     seed: int = 42,
     batch_size: int = 4,
-    limit: int | None = None,
     drawn: int = 0,
     say: Callable[[str], None] = print,
     bar: str = "",
@@ -59,8 +58,8 @@ def evaluate(
     "objects"; and "pictures", uint8 (H, W, 3), of `drawn` objects of different meshes, with their
     names as "drawn". bar: title of a progress bar. only_drawn: skip the other objects.
     """
-    shown = sorted(spread_over_meshes(islice(dataset.names or (), limit))[:drawn])
-    items = shown if only_drawn else range(len(dataset))[:limit]
+    shown = sorted(spread_over_meshes(dataset.names or ())[:drawn])
+    items = shown if only_drawn else range(len(dataset))
     mine = items[dist.rank() :: dist.world_size()]
     rows, skipped = [], []
     starts = range(0, len(mine), batch_size)
