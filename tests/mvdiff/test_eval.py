@@ -40,7 +40,8 @@ def test_samples_of_one_source_count_as_one():
 @pytest.mark.parametrize("second, cell", [("a_pose1", "± n/a"), ("b_pose0", "± 1.000")])
 def test_poses_of_one_mesh_show_no_standard_error(second, cell):
     rows = [{"object": "a_pose0", "psnr": 20}, {"object": second, "psnr": 22}]
-    assert table({"run": summary(rows) | {"objects": rows}}).endswith(cell)
+    *_, scores, count = table({"run": summary(rows) | {"objects": rows}}).splitlines()
+    assert scores.endswith(cell) and count.split() == ["objects", "2"]
 
 
 @pytest.mark.expensive
