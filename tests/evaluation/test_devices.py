@@ -56,6 +56,7 @@ def test_only_the_rank_that_reports_exits_with_1(rank, code, monkeypatch):
 def test_mvdiff_names_an_object_that_rank_1_cannot_read(tmp_path_factory, monkeypatch):
     root = str(tiny_data(tmp_path_factory, "mvdiff"))
     dataset = MultiViewDataset(root, num_views=4, resolution=32)
+    dataset.names = dataset.names[:2]
     readers = {1: mock.Mock(side_effect=ValueError("broken.png")), 0: dataset.load}
     sent, said = [], {0: [], 1: []}
     monkeypatch.setattr(dist, "world_size", lambda: 2)
@@ -64,6 +65,6 @@ def test_mvdiff_names_an_object_that_rank_1_cannot_read(tmp_path_factory, monkey
     for rank, reader in readers.items():
         monkeypatch.setattr(dist, "rank", lambda rank=rank: rank)
         dataset.load = reader
-        evaluate(dataset, torch.device("cpu"), limit=2, say=said[rank].append)
+        evaluate(dataset, torch.device("cpu"), say=said[rank].append)
     (line,) = said[0]
     assert line.startswith("WARNING: skipped an object: broken.png") and not said[1]
