@@ -68,7 +68,7 @@ def predict_scaled(monkeypatch, factors: dict[str, float]) -> list[dict]:
     monkeypatch.setattr(validation, "read_sample", read_sample)
     monkeypatch.setattr(eval, "predictor", predictor)
     monkeypatch.setattr(validation, "check_set", forbidden)
-    monkeypatch.setattr("moge.inference.network.load_model", mock.Mock())
+    monkeypatch.setattr("moge.inference.network.load_model", mock.MagicMock())
     return samples
 
 
