@@ -7,6 +7,7 @@ Three sections of a file apply only to some runs: `small` and `base` if the init
 from that included model, and `with_lora` if `lora` is set.
 """
 
+import inspect
 import os
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -168,6 +169,15 @@ class Options(Config):
             is_default = name in own and own[name] == defaults.get(name)
             if is_default and not self.is_chosen(f"{section}.{name}"):
                 own[name] = config.wrap(value)
+
+    def adopt_added(self, stored: Mapping[str, Any], network: type, others: Sequence[str]) -> None:
+        """Takes the stored arguments that a user has added to `network`, but not to the configs.
+
+        others: its arguments that train.py sets in another way.
+        """
+        for name in inspect.signature(network).parameters:
+            if name in stored and name not in self.model and name not in others:
+                self.model[name] = config.wrap(stored[name])
 
 
 def source_of(sources: Mapping[str, str], key: str) -> str | None:

@@ -11,7 +11,7 @@ from functools import lru_cache
 from pathlib import Path
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from . import hub, lora
 from .tensors import load_safetensors
@@ -93,12 +93,3 @@ def without_encoder(weights: dict[str, Tensor], prefix: str) -> dict[str, Tensor
         elif not torch.equal(published, value):
             trained |= lora.factors(name, value - published) or {name: value}
     return trained
-
-
-def fitting(model: nn.Module, weights: dict[str, Tensor], origin: object) -> dict[str, object]:
-    """Returns {name: `origin`} for each parameter that `weights` contains with the right shape.
-
-    origin: where `weights` were loaded from.
-    """
-    shapes = {name: value.shape for name, value in weights.items()}
-    return {name: origin for name, own in model.named_parameters() if shapes.get(name) == own.shape}

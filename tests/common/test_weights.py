@@ -105,6 +105,12 @@ def test_the_advice_for_better_weights_repeats_the_command_as_typed(monkeypatch,
         f"The included model is good. For real images: {command}",
         "weights: base, refined with OpenCV (disable: --no-refine)",
     ]
+    for given in ("--checkpoint base", "--checkpoint=base"):
+        monkeypatch.setattr(
+            sys, "orig_argv", f"python -m trainers3d.lbm.infer my {given} clip".split()
+        )
+        advise("base", {"base": "is good"}, network)
+        assert f"images: {command}\n" in capsys.readouterr().out
     advise("lbm.pt", {"base": "is good"}, network, refined=False)
     advise("official", {"base": "is good"}, network)
     assert capsys.readouterr().out == "weights: lbm.pt, unrefined\nweights: official\n"

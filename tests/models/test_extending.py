@@ -2,18 +2,15 @@
 
 import inspect
 from importlib import import_module
-from pathlib import Path
 
 import pytest
 import torch
 from fine_tunings import fine_tune
 from repetitions import one_of
-from runs import ROOT, difference, log_of
-from short_runs import tiny as tiny
+from runs import difference, log_of
 from systems import NAMES
 from torch import nn
 
-from common import config
 from common.borrowed import borrowing
 from common.tensors import load_safetensors
 
@@ -128,27 +125,17 @@ def test_a_script_is_not_told_of_an_option_that_it_lacks():
     assert "init_allow" not in str(error.value)
 
 
-def with_option(name: str, monkeypatch) -> None:
-    """As if the section `model` of default.yaml had `parts`, which moge and mvdiff do not need."""
-
-    def read(path, *arguments, original=config.read, **options):
-        content = original(path, *arguments, **options)
-        if Path(path) == ROOT / name / "configs/default.yaml":
-            content.model.parts = 0
-        return content
-
-    if name not in ("moge", "mvdiff"):
-        monkeypatch.setattr(config, "read", read)
-
-
 @pytest.mark.expensive
 @pytest.mark.parametrize("name", one_of(NAMES, "mvdiff"))
-def test_a_run_starts_from_an_extended_model(name, extended, tiny, tmp_path, monkeypatch):
-    with_option(name, monkeypatch)
+def test_a_run_starts_from_an_extended_model(name, extended, tmp_path, tmp_path_factory):
+    """And resumes, although no config file has the new argument."""
     model = load(name, "small", parts=2, init_allow=["part_head"])
-    import_module(f"{name}.weights").save_model(model, tmp_path / "mine.pt")
-    workspace = tiny.start_fine_tuning(name, init=tmp_path / "mine.pt")
-    assert "mine.pt" in log_of(workspace)
+    file, workspace = tmp_path / "mine.pt", tmp_path / "run"
+    import_module(f"{name}.weights").save_model(model, file)
+    for step in (1, 2):
+        fine_tune(tmp_path_factory, name, workspace, "--max_steps", step, init=file)
+    assert "resumed at step 1" in log_of(workspace)
+    assert load(name, workspace).part_head.out_features == 2
 
 
 @pytest.mark.expensive
