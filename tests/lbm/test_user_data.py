@@ -329,6 +329,12 @@ def test_a_fourth_channel(mine, tmp_path):
     output = script(*words(mine.with_name("files"), tmp_path / "files", **options), code=2)
     assert "in_channels" in output.splitlines()[-1]
 
+    # Each checkpoint gets the channels that it takes
+    both = "lbm/eval.py", "--checkpoint", "small", tmp_path / "run", "--no_check", "--limit", 1
+    assert "run - small" in script(*both, "--data", options["val__root"])
+    output = script(*both, "--data", mine.with_name("files"), code=2)
+    assert "in_channels" in output and "weights:" not in output
+
     # Weights for RGB compute the same at first
     frame = torch.randint(256, (4, 32, 32), dtype=torch.uint8)
     found = []
