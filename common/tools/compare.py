@@ -141,10 +141,12 @@ def table(
     measures: Sequence[Measure],
     compared: Comparison,
     baselines: Mapping[str, Mapping[str, float]] | None = None,
+    group: str = "sequence",
 ) -> str:
     """A row for each defined metric, and a column for each method and each difference.
 
     baselines: {name: means} of further methods on the same samples.
+    group: the word for a unit of several samples.
     """
     first = next(iter(compared["means"]))
     methods = dict(baselines or {}) | compared["means"]
@@ -154,12 +156,12 @@ def table(
         cells = [cell(measure, means.get(measure.name, math.nan)) for means in methods.values()]
         cells += [_difference(measure, **found[measure.name]) for found in differences.values()]
         if any(cells):
-            rows.append([heading(measure), *cells])
+            rows.append([heading(measure), *(it or "-" for it in cells)])
     counts = [str(compared["samples"])] * len(methods)
     rows.append([f"{compared['noun']}s", *counts, *[""] * len(differences)])
     lines = [caption, *(line.rstrip() for line in aligned(rows))]
     if differences:
-        lines.append(_about_errors(compared))
+        lines.append(_about_errors(compared, group))
     return "\n".join(lines).strip("\n")
 
 
@@ -172,8 +174,8 @@ def _difference(measure: Measure, difference: float, standard_error: float) -> s
     return text
 
 
-def _about_errors(compared: Comparison) -> str:
-    unit = compared["noun"] if compared["units"] == compared["samples"] else "sequence"
+def _about_errors(compared: Comparison, group: str) -> str:
+    unit = compared["noun"] if compared["units"] == compared["samples"] else group
     if compared["units"] < 2:
         return f"a single {unit} gives no standard error"
     return f"±: the paired standard error, over {compared['units']} {unit}s"

@@ -162,10 +162,6 @@ def with_benchmark(content: dict, rows: list[dict], result: dict | None) -> tupl
     return content | {"benchmark": result}, [row | columns for row in rows]
 
 
-def write_scores(path: Path, content: dict, rows: list[dict], result: dict | None) -> None:
-    write_results(path, *with_benchmark(content, rows, result))
-
-
 def comparison(result: dict[str, Any]) -> str:
     """Formats a `Benchmark.result` as a table of this run's scores beside the published ones."""
     cells = {}  # {column: {metric: text}}
@@ -239,12 +235,3 @@ def what_was_scored(args: Namespace) -> dict[str, Any]:
     name = getattr(args, "unet", None) or args.checkpoint
     data = args.data or getattr(args, "config", None)
     return weights.identity(name) | {"data": data, "options": vars(args)}
-
-
-def report(out: Path | None, content: dict, rows: list[dict], compared: dict | None) -> None:
-    """Ends an eval.py: writes its --out, and prints a benchmark's `Benchmark.result`."""
-    if out:
-        write_scores(out, content, rows, compared)
-        print(out)
-    if compared:
-        print(comparison(compared))

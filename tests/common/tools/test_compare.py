@@ -75,7 +75,7 @@ def test_failing_on_the_hardest_sample_does_not_look_better(failed, label):
     means = {name: it["error"] for name, it in found["means"].items()}
     assert math.isnan(means.pop(label)) and list(means.values()) == [4]
     assert all(map(math.isnan, found["differences"]["b"]["error"].values()))
-    assert table("", MEASURES, found).splitlines()[1].split()[3:] == ["400.0"]
+    assert sorted(table("", MEASURES, found).splitlines()[1].split()[3:]) == ["-", "-", "400.0"]
 
 
 def test_a_sample_without_ground_truth_enters_no_difference():
