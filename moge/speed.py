@@ -3,6 +3,15 @@
 Training compiles the encoder's blocks, with dynamic sizes, because these change with every step.
 The decoder and the losses stay eager: compiled losses gained 2 % on an H200. Inference stores the
 weights in 16 bits.
+
+These are faster on an H200, but are not used:
+
+- Attention in bf16 saves 42 % of MoGe-1's float32 step. But with DINOv2-small's real weights, it
+  changes the encoder's gradients by 5 %, against 0.4 % at TF32's precision (measured on a CPU).
+- Attention in TF32, by FlexAttention, saves 27 % of that step. It needs compiling, and was timed
+  with only one number of tokens.
+- Results in pinned memory save 13 to 18 % of an inference, which is less than its time varies. The
+  results would also keep that memory pinned.
 """
 
 import math

@@ -1,7 +1,8 @@
 """All that the scripts do to a built Pi3 for speed.
 
 Training compiles the transformer blocks. The heads and the losses stay eager. Inference stores the
-weights in 16 bits.
+weights in 16 bits. It does not compile: on an H200, that saved 29 % of the 0.09 s that 8 views
+take, but cost 13 s.
 """
 
 import math

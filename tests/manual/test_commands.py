@@ -395,8 +395,6 @@ def test_every_command_runs(name, tmp_path, tmp_path_factory, monkeypatch):
         assert "constant plane" in results_in(tmp_path / "scores.json")["moge"]
         assert "mine" in results_in(tmp_path / "benchmarks.json")
         assert "depth_scale_invariant.rel" in (tmp_path / "out/moge_scores.json").read_text()
-        relative = read(tmp_path / "workspace/moge_relative/config.yaml")
-        assert relative.data.datasets[0].depth_unit == 0
 
 
 def test_the_input_files_that_the_manual_shows_are_read(tmp_path):

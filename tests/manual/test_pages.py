@@ -3,6 +3,8 @@ together.
 """
 
 import ast
+import json
+import math
 import re
 import shlex
 from collections import defaultdict
@@ -126,7 +128,7 @@ def test_every_command_and_snippet_is_on_a_page_that_tests_run():
     for page in set(MANUAL) - {ROOT / "README.md"}:
         if page.stem not in WITH_OWN_TESTS:
             assert set(readme_commands(page)) <= tested, page
-        tested_blocks = {"README": 1, "changing": 1, "copying": 1, "python": 4}.get(page.stem, 0)
+        tested_blocks = {"README": 1, "changing": 1, "copying": 1, "python": 5}.get(page.stem, 0)
         assert page.read_text().count("```python") <= tested_blocks, page
 
 
@@ -228,6 +230,21 @@ def test_the_examples_for_clusters_have_the_published_batch():
             assert last_number("total_batch_size", command) % total == 0, command
             total = last_number("total_batch_size", command)
         assert total == published[system], command
+
+
+def test_the_cores_follow_from_the_measured_steps_and_the_job_books_them():
+    parts = json.loads((ROOT / "bench/measured.json").read_text())["parts"]
+    text = section("planning", "Book enough CPU cores")
+    rows = re.findall(r"^\| ([\w-]+)( with .*?)? \| (\d+) \| (\d+) \|", text, re.M)
+    assert {recipe.split("-")[0] for recipe, *_ in rows} == set(SYSTEMS)
+    for recipe, with_graphs, milliseconds, cores in rows:
+        step = parts[f"step {recipe}"]
+        seconds = step["graphs" if with_graphs else "ours"]["s"]
+        assert int(cores) == math.ceil(step["samples"] * int(milliseconds) / 1000 / seconds), recipe
+
+    per_gpu = max(int(cores) for *_, cores in rows) + 1  # and the training process
+    for job in ((ROOT / "job.sh").read_text(), section("training", "Train under SLURM")):
+        assert last_number("cpus-per-task", job) == per_gpu * last_number("gpus-per-node", job)
 
 
 def test_the_manual_uses_no_aliases():
