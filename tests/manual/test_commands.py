@@ -377,7 +377,8 @@ def test_every_command_runs(name, tmp_path, tmp_path_factory, monkeypatch):
     assert f"{name}/eval.py --checkpoint {last} --benchmark " in text
     script(f"{name}/tools/convert.py", "-i", last, "-o", "out/paper/", cwd=tmp_path)
     own, text = last_workspace(name, "Fine-tune")
-    assert f"{name}/eval.py --checkpoint {own} " in text and f"convert.py -i {own} " in text
+    assert re.search(rf"{name}/eval.py --checkpoint (official )?{own} ", text)
+    assert f"convert.py -i {own} " in text
     assert any(key.startswith("val") for key in metrics(tmp_path / own)[1])
     for folder in (tmp_path / "out/paper", tmp_path / f"out/{name}_own"):
         assert (folder / "README.md").exists()
