@@ -210,7 +210,8 @@ def open_sets(cfg: Options, targets: list[float]) -> RunData:
     sets = RunData(cfg)
     sets.count = len(targets)
     labels = json.loads(Path(cfg.val.root).read_text()) if cfg.val.root else None
-    sets.hold_out(labels, lambda _: [], ("", "", lambda *_: "reference"))
+    reference = ("", "", lambda *_: "reference") if "keep" in cfg.val else None
+    sets.hold_out(labels, lambda _: [], reference)
     return sets
 
 
