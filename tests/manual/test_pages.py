@@ -128,7 +128,7 @@ def test_every_command_and_snippet_is_on_a_page_that_tests_run():
     for page in set(MANUAL) - {ROOT / "README.md"}:
         if page.stem not in WITH_OWN_TESTS:
             assert set(readme_commands(page)) <= tested, page
-        tested_blocks = {"README": 1, "changing": 1, "copying": 1, "python": 5}.get(page.stem, 0)
+        tested_blocks = {"README": 1, "changing": 2, "copying": 1, "python": 5}.get(page.stem, 0)
         assert page.read_text().count("```python") <= tested_blocks, page
 
 
