@@ -6,7 +6,7 @@ from typing import Any
 
 from .. import dist, watch
 from ..bars import progress_bar
-from ..class_overlap import copied, index_of, marks_of
+from ..class_overlap import index_of, is_listed, marks_of
 from ..overlap import HeldOut, Places, Sample, Trained, read_trained, warning_instead
 from ..run_data import Opened
 
@@ -70,7 +70,7 @@ def _check_class(
 ) -> list[str]:
     """Adds a class's copies to `by_run`. Returns the paths of the items that it has not read."""
     source = opened.user_set
-    if source is None or not any(trained.items for trained in lists.values()):
+    if source is None or not any(it.items or it.item_frames for it in lists.values()):
         return []
     paths = list(opened.paths())
     remaining = 0
@@ -81,7 +81,7 @@ def _check_class(
         watch.progress()
         index = index_of(name)
         marks = {} if index is None else marks_of(source, index)
-        runs = [run for run, trained in lists.items() if copied(marks, trained.items)]
+        runs = [run for run, trained in lists.items() if is_listed(marks, trained)]
         for run in runs:
             by_run[run][paths[place]] = f"in {run}"
         remaining += not runs

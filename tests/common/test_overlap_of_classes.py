@@ -195,6 +195,32 @@ def test_no_frame_of_a_late_copy_of_a_sequence_is_trained_on(tmp_path, monkeypat
         run.read((2, t))  # it only begins like a held-out one
 
 
+END_OF_A_VIDEO = """
+Train = [sequence(range(100 * i, 100 * i + 40)) for i in range(2)]
+Val = [sequence(range(130, 140)), sequence([139, *range(900, 909)]), sequence(range(800, 810))]
+"""
+
+
+def test_a_part_of_a_training_sequence_is_a_copy(tmp_path):
+    train, val = classes(tmp_path, END_OF_A_VIDEO)
+    assert launch(tmp_path, train, val).left_out == [0]
+    listed = overlap.read_trained(tmp_path, pytest.fail)
+    assert listed.unlisted == {train.path}  # of its first sequence, it has eight frames
+    found = [class_overlap.is_listed(class_overlap.marks_of(val, i), listed) for i in range(3)]
+    assert found == [True, False, False]
+
+
+def test_a_part_that_the_search_has_missed_is_skipped_once_it_is_met(tmp_path):
+    text = "Train = [sequence(range(200))]\nVal = [sequence(range(100, 110)), sequence([900])]"
+    train, val = classes(tmp_path, text)
+    read = lambda key, _: {"frames": train.frames(key[0], key[1:])}
+    run = launch(tmp_path, train, val, read=read)
+    assert run.left_out == []
+    for t in range(100, 110):
+        with pytest.raises(Skipped):
+            run.read((0, t))
+
+
 def test_an_outage_does_not_clear_a_sequence_for_good(tmp_path, monkeypatch):
     monkeypatch.setattr(class_overlap, "_SOME", 1)
     train, val = classes(tmp_path, LATE_SEQUENCE)

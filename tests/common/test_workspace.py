@@ -451,6 +451,7 @@ def test_an_unfinished_list_is_named_and_completed(train, images, monkeypatch):
         train()
     lines = []
     assert not overlap.read_trained("run", lines.append).images and len(lines) == 1
+    assert "has not finished" in refusal(train, workspace="child", init="run")
     train()  # which has no step left
     assert overlap.read_trained("run", pytest.fail).images == {(1, 1)}
 
