@@ -297,6 +297,7 @@ def test_result_files_keep_known_intrinsics(option, tmp_path, monkeypatch):
     (tmp_path / "in").mkdir()
     np.savetxt(tmp_path / "in/intrinsics.txt", frames[0].K)
     monkeypatch.setattr(infer, "Pi3X", Pi3X.__base__)  # `small` passes for one
+    monkeypatch.setattr(infer.Pi3X, "load_conditions", lambda _: None, raising=False)
     out = rough(truth, plain(K, truth["points"].shape, 100, 100))
     write_results(tmp_path, monkeypatch, frames, out, option, "--conditions", tmp_path / "in")
     assert check_results(tmp_path, frames, 1e-4)[1] == 1
