@@ -184,10 +184,10 @@ def look(_, inputs):
     seen.append((inputs[0].device.type, switches()))
     raise SystemExit
 
-def load(_, device):
+def load(_):
     model = Pi3X(16, 1, (16, 16, 16), conditions=False, **{NARROW}).eval()
     model.point_head.output_block[0].register_forward_pre_hook(look)
-    return model.to(device)
+    return model
 
 infer.load_model = eval.load_model = load
 data, images, out = sys.argv[1:]

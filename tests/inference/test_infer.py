@@ -390,7 +390,8 @@ def test_a_log_shows_done_total_and_time_left(name, options, lines, home, tmp_pa
     monkeypatch.setattr("common.bars._LOG_EVERY", 1e-9)
     output = script(*command(name, home, tmp_path), *options.split())
     for title in lines:
-        total = 12 if name in ("lbm", "moge-video") else 2 if title == "predict" else 8
+        total = 12 if name in ("lbm", "moge-video") else 8
+        total = {"predict": 2, "write": 12}.get(title, total)  # pi3's chunks, and its files
         found = [line for line in output.splitlines() if line.startswith(f"{title}: ")]
         assert len(found) == total and found[1].startswith(f"{title}: 2 of {total} ")
         assert found[-1].endswith(", 00:00 left")

@@ -173,6 +173,7 @@ def test_everything_is_due_at_its_own_steps_until_patience_ends(
     spy("build_model", note_seed)
     steps = spy("train_step", step)
     speed_ups = spy("for_training")
+    monkeypatch.setattr(torch.backends.cudnn, "benchmark", False)  # whatever ran before
     drawings = spy("draw_samples") if name in ("stereo", "moge") else []
     batches = spy("draw_batch") if name in ("lbm", "pi3") else []
     samplings = spy("build_sampling") if name == "mvdiff" else []
@@ -241,6 +242,7 @@ def test_a_run_in_float16_has_a_loss_scale_and_ends_with_its_schedule(
         given.skips.so_far += 1
         return {"clipped": False}
 
+    monkeypatch.setattr(torch.backends.cudnn, "benchmark", False)  # whatever ran before
     monkeypatch.setattr(dist, "autocast_dtype", lambda amp, _: {"fp16": torch.float16}[amp])
     steps = spy("train_step", step)
     for function in {"draw_batch", "draw_samples"} & vars(loop).keys():
