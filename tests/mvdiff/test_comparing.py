@@ -154,6 +154,7 @@ def test_a_fine_tunings_command_gives_before_and_after(
         shutil.copytree(folder, tmp_path / "val" / name)
     options = f"init={trained} val.root={tmp_path}/val val.objects=2 val.first=true val.keep=off"
     options += " val.guidance=[1.0] data.replay=0 data.check=false validate_every=2 val.drawn=0"
+    options += " from_scratch=false"
     output = script(*small(renders, tmp_path / "run", options, more))
     command = shlex.split(re.search(r"Evaluate: python (.*)", output)[1])
     script(*command, "--out", tmp_path / "out.json")
