@@ -56,7 +56,8 @@ class CapturedForward:
 
     def _record(self, *samples: Tensor) -> Any:
         """One of the passes that PyTorch warms up with or records."""
-        state, generators = _state_of(self.model), _host_generators()
+        state = _state_of(self.model)
+        generators = _host_generators()
         # Only the forward pass enters autocast: the backward one would lose its float32 parts there
         with torch.autocast("cuda", self.dtype, enabled=self.dtype is not None):
             out = self.eager(*samples)
